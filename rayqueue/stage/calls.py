@@ -13,12 +13,14 @@ import enum
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue._internal.error_text import summary, with_traceback
+from rayqueue.format.codec.types import read_table
 from rayqueue.protocol.dead_letters import error_report
 from rayqueue.stage.records import Batch
 
@@ -40,6 +42,19 @@ class CallRequest:
     deaths: int = 0
 
 
+class EncodedRows(NamedTuple):
+    """Rows as an Arrow message. Decoding each one right after its call would take longer than checking and copying it.
+
+    Attributes:
+        size: The size of their values, in bytes.
+    """
+
+    message: pa.Buffer
+    schema: pa.Schema
+    num_rows: int
+    size: int
+
+
 @dataclass(frozen=True)
 class Result:
     """Rows for one target, as its log stores them.
@@ -50,19 +65,31 @@ class Result:
     """
 
     topic: str
-    rows: pa.RecordBatch
+    content: pa.RecordBatch | EncodedRows
     source_partitions: npt.NDArray[np.int64]
     partition: int | None = None
+
+    @property
+    def rows(self) -> pa.RecordBatch:
+        """The content as a record batch."""
+        content = self.content
+        return read_table(content.message, content.schema) if isinstance(content, EncodedRows) else content
+
+    @property
+    def count(self) -> int:
+        """The number of rows."""
+        return self.content.num_rows
 
     @cached_property
     def size(self) -> int:
         """The memory of the rows, in bytes."""
-        return int(self.rows.get_total_buffer_size())
+        content = self.content
+        return content.size if isinstance(content, EncodedRows) else int(content.get_total_buffer_size())
 
     def can_join(self, other: Result) -> bool:
         """Returns whether both have the same destination, the same columns and the same version of the schema."""
         has_same_destination = (self.topic, self.partition) == (other.topic, other.partition)
-        return has_same_destination and bool(self.rows.schema.equals(other.rows.schema, check_metadata=True))
+        return has_same_destination and bool(self.content.schema.equals(other.content.schema, check_metadata=True))
 
 
 def group_results(results: Iterable[Result]) -> list[list[Result]]:
@@ -83,7 +110,7 @@ def join_results(group: Sequence[Result]) -> Result:
     if len(group) == 1:
         return group[0]
     rows = pa.concat_batches([result.rows for result in group])
-    return replace(group[0], rows=rows, source_partitions=np.concatenate([one.source_partitions for one in group]))
+    return replace(group[0], content=rows, source_partitions=np.concatenate([one.source_partitions for one in group]))
 
 
 @dataclass(frozen=True)

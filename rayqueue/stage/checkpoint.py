@@ -60,7 +60,7 @@ class Checkpoint:
             self._counts_of(records).records_in += len(records)
         for result in results:
             self.results.append(result)
-            self._counts_of(sources[0]).records_out += result.rows.num_rows
+            self._counts_of(sources[0]).records_out += result.count
             self.size += result.size
 
     def add_letter(self, record: Records, letter: RecordContent) -> None:

@@ -4,6 +4,7 @@ Its parts are these:
 
     service         the messages of the supervisor and of the other workers
     threads         the threads, which perform the actions of the state machine
+    series          the calls that follow each other on the thread of the function, without the state machine
     state_machine   when to read, call, commit and give up a partition
     schedule        which records go into a call
     runs            the records that the worker holds, and the order of their results

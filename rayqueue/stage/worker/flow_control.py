@@ -19,6 +19,13 @@ RENEWAL_INTERVAL_S = 1.0
 MIN_BACKOFF_S = 0.02
 
 
+def room_after(room: Room, results: Iterable[Result]) -> Room:
+    """Returns what remains of some room after some results."""
+    for result in results:
+        room = Room(room.size - result.size, room.records - result.count)
+    return room
+
+
 class FlowControl:
     """The room of one worker. A sink writes no topic, so it never asks.
 
@@ -42,7 +49,7 @@ class FlowControl:
         for result in results:
             self._count(result)
             self._is_outdated = True
-            self.room = Room(self.room.size - result.size, self.room.records - result.rows.num_rows)
+            self.room = room_after(self.room, [result])
             if self.room.is_exhausted:
                 self.next_check.cancel()
 
@@ -71,4 +78,4 @@ class FlowControl:
 
     def _count(self, result: Result) -> None:
         self._unmeasured_size += result.size
-        self._unmeasured_records += result.rows.num_rows
+        self._unmeasured_records += result.count

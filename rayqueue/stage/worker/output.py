@@ -157,7 +157,7 @@ class OutputProducer(InternalProducer):
         if (is_unknown := result.source_partitions < 0).any():
             # Each call's results take the next partition, so that a checkpoint is spread over the target's readers.
             next_partitions = [target.partitioner.next_partition() for _ in group]
-            partitions = np.where(is_unknown, np.repeat(next_partitions, [len(one.rows) for one in group]), partitions)
+            partitions = np.where(is_unknown, np.repeat(next_partitions, [one.count for one in group]), partitions)
         if keys is not None:
             by_key = partitions_of_keys(keys, target.partition_count)
             partitions = np.where(by_key == UNASSIGNED, partitions, by_key)

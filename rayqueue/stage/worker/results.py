@@ -9,18 +9,20 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.conversion.dict_columns import as_columns
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.large_inputs import divide
 from rayqueue.client.conversion.schema_cache import per_schema
-from rayqueue.client.conversion.table_converter import has_position
+from rayqueue.client.conversion.table_converter import copier_of, has_position
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.producer.topic import ProducerTopic
-from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch
+from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch, SerializationError
 from rayqueue.format.batch_header import HAS_TOMBSTONES
+from rayqueue.format.log.record_rules import check_summary
 from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.stage.calls import UNKNOWN_PARTITION, Result
+from rayqueue.stage.calls import UNKNOWN_PARTITION, EncodedRows, Result
 from rayqueue.stage.inputs import tombstones
 from rayqueue.stage.records import HEADERS, KEY, PARTITION, TOMBSTONE, Batch
 from rayqueue.stage.spec import StageSpec
@@ -99,15 +101,17 @@ class ResultBuilder:
         partition_column = self._batch.partition_column
         # The producer would reject the column `partition`, unless the rest of the position goes with it.
         rejects_partition = partition_column not in declared and not has_position(names, target.schema.names)
-        for piece in divide(table):
+        drops_partition = rejects_partition and partition_column in names and len(names) > 1
+        copy = None if drops_partition or self._spec.keep_key_and_headers else _copy_unchanged(target, table)
+        for piece in divide(table) if copy is None else [table]:
             start = self._row_counts[name]
             partitions = _passed_partitions(piece, partition_column) if partition_column in names else None
-            if partitions is not None and rejects_partition and len(names) > 1:
+            if partitions is not None and drops_partition:
                 piece = _without_column(piece, partition_column)
             inherited = None
             if self._spec.keep_key_and_headers:
                 inherited = self._metadata.select([KEY, HEADERS]).slice(start)
-            rows = self._convert(target, piece, inherited)
+            rows = self._convert(target, piece, inherited) if copy is None else copy
             if rows.num_rows:
                 if partitions is None:
                     partitions = self._implied_partitions(start, rows.num_rows)
@@ -177,6 +181,23 @@ class ResultBuilder:
         order = tombstones.merged_order(metadata[KEY].to_pylist(), metadata[TOMBSTONE].to_pylist(), result_keys)
         partitions = np.concatenate([part.source_partitions for part in parts])[order]
         return [Result(target.name, _take(schema, [part.rows for part in parts], order), partitions)]
+
+
+def _copy_unchanged(target: ProducerTopic, table: Any) -> EncodedRows | None:
+    """Returns a copy of a small table that needs no conversion, or None if it needs `convert_result`."""
+    settings = target.record_settings
+    if settings.compacted:  # The rule for keys needs the decoded rows.
+        return None
+    try:
+        if (copy := target.copy_unchanged(table, None)) is None:
+            return None
+        if copy.has_timestamps:  # The rules accept the current time.
+            low, high = copier_of(copy.schema, copy.attributes).time_range(copy.content, len(copy.schema.declared))
+            check_summary(settings, wall_ms(), copy.attributes, copy.count, 0, low, high)
+    except InvalidRecord, SchemaMismatch, SerializationError:
+        return None
+    size = max(1, copy.message_size - target.metadata_size)
+    return EncodedRows(copy.content, copy.schema.stored(copy.attributes), copy.count, size)
 
 
 def _take(schema: LogSchema, batches: list[pa.RecordBatch], order: npt.NDArray[np.int64]) -> pa.RecordBatch:

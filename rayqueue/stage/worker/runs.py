@@ -143,7 +143,7 @@ class Run:
 
 @dataclass(eq=False)
 class Call:
-    """One call of the function.
+    """One call of the function, or several successful ones of a `CallSeries` that count as one.
 
     Attributes:
         number: Its place among all calls of the worker, from 1.
@@ -306,6 +306,7 @@ class ReorderBuffer:
         suspects: The `WAITING` runs that need a success before they can be given up.
         started_calls: The number of calls that have started.
         running_calls: The number of those that have not ended.
+        is_sequential: Whether the stage has one call at a time, in the order of the records.
     """
 
     def __init__(self, spec: StageSpec) -> None:
@@ -315,7 +316,7 @@ class ReorderBuffer:
         self.started_calls = 0
         self.running_calls = 0
         self._spec = spec
-        self._is_sequential = spec.ordered_calls and spec.max_batches_in_flight == 1
+        self.is_sequential = spec.ordered_calls and spec.max_batches_in_flight == 1
         self._groups = itertools.count(UNTRIED + 1)
 
     # Adding and removing records
@@ -415,7 +416,7 @@ class ReorderBuffer:
                 if rows and (not run.is_trigger or run is lane.runs[0]):
                     yield Candidate(run, rows, can_share)
                 # With ordered calls, later records may pass only a run that an outage delays.
-                if rows and self._is_sequential and not run.is_delayed:
+                if rows and self.is_sequential and not run.is_delayed:
                     return
                 if not rows and not is_blocked:  # The lane continues when a running call has ended.
                     return
@@ -478,7 +479,7 @@ class ReorderBuffer:
 
         Only concurrent calls have such results, and there are few, because a blocked lane joins no further calls.
         """
-        if self._is_sequential or not self._spec.retry_timeout:
+        if self.is_sequential or not self._spec.retry_timeout:
             return
         for lane in [self.lanes[run.records.lane] for run in ended.runs]:
             if not lane.shared or not lane.is_blocked:

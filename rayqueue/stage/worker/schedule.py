@@ -10,15 +10,28 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable, Sequence
+from operator import attrgetter
 from typing import NamedTuple
 
 from rayqueue.stage.calls import CallFailed, Outcome
 from rayqueue.stage.records import Lane, Records
 from rayqueue.stage.spec import StageSpec
 from rayqueue.stage.worker.failure_search import FailureSearch
-from rayqueue.stage.worker.runs import Call, Candidate, FailureLevel, LaneRuns, ReorderBuffer, Run, RunSet, RunState
+from rayqueue.stage.worker.runs import (
+    UNTRIED,
+    Call,
+    Candidate,
+    FailureLevel,
+    LaneRuns,
+    ReorderBuffer,
+    Run,
+    RunSet,
+    RunState,
+)
 
 MAX_BATCH_BYTES = 32 << 20
+# The worker reads further records when it has fewer than this many batches.
+READY_BATCHES = 2
 # The lanes that wait for a slow or a failed call are not read further if they hold this many runs or bytes together.
 MAX_DELAYED_RUNS = 1_000
 MAX_DELAYED_BYTES = 64 << 20
@@ -77,7 +90,7 @@ class CallSchedule:
     # Reading
 
     def demand(self) -> Demand:
-        """Returns what to read so that the next two batches are ready, and the memory stays bounded."""
+        """Returns what to read so that the next batches are ready, and the memory stays bounded."""
         paused = set()
         delayed = {}
         untried = []
@@ -91,8 +104,8 @@ class CallSchedule:
                 paused.add(number)
         if delayed and self._is_buffer_full(delayed.values()):
             paused.update(delayed)
-        has_enough = sum(map(len, untried)) >= 2 * self._spec.batch_size or _size(untried) >= MAX_BATCH_BYTES
-        return Demand(not has_enough, frozenset(paused))
+        has_enough = sum(map(len, untried)) >= READY_BATCHES * self._spec.batch_size
+        return Demand(not has_enough and _size(untried) < MAX_BATCH_BYTES, frozenset(paused))
 
     def _has_untried_batch(self, lane: LaneRuns) -> bool:
         """Returns whether a blocked lane has enough records that could show whether the environment works."""
@@ -209,6 +222,29 @@ class CallSchedule:
             rows_left -= len(rows)
             bytes_left -= len(rows) * row_size
         return batch
+
+    def full_batches_ahead(self) -> tuple[Run, int] | None:
+        """Returns the run that `plan` would choose next, and for how many calls in a row, if all calls succeed.
+
+        It returns None if the calls can be concurrent, if a record has failed, or if a batch may not be full.
+        """
+        if not self.buffer.is_sequential or self.search.is_probing:
+            return None
+        active = list(self.buffer.active_runs())
+        if any(lane.is_blocked for lane in self.buffer.lanes.values()) or any(run.group != UNTRIED for run in active):
+            return None
+        untried = [run for run in active if run.is_untried]
+        batch_size = self._spec.batch_size
+        # The last batches are left to `plan`, so that the worker starts its next read in time.
+        spare_batches = sum(len(run.records) for run in untried) // batch_size - READY_BATCHES
+        if spare_batches <= 0:
+            return None
+        oldest = min(untried, key=attrgetter("due_s"))
+        records = oldest.records
+        may_cut_batch = records.has_tombstones or records.size // len(records) * batch_size > MAX_BATCH_BYTES
+        if may_cut_batch or len(records) < batch_size:
+            return None
+        return oldest, min(spare_batches, len(records) // batch_size)
 
     def next_due_s(self, now_s: float) -> float:
         """Returns the next time after `now_s` at which `plan` or `search.needs_verdict` can change by time alone."""

@@ -2,6 +2,7 @@
 
 The caller passes each event to one of the `on_` methods. It then performs the result of `actions`, and calls that
 again after the next event or at `deadline_s`. Reading, calling and committing are separate actions, so they overlap.
+While it waits, a `CallSeries` may start the calls of `lookahead`.
 
 A *lane* is a partition of the input topic, the resent dead letters, or a shard of a source. A *peer* is another worker
 of the same stage.
@@ -27,11 +28,11 @@ from rayqueue._internal.backoff import doubled
 from rayqueue.health.stages import replay_advice
 from rayqueue.protocol.backlog import Room
 from rayqueue.protocol.dead_letters import RecordContent
-from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, Cause, Outcome
+from rayqueue.stage.calls import CallDeclined, CallFailed, CallRequest, CallSucceeded, Cause, Outcome
 from rayqueue.stage.checkpoint import Checkpoint, CommitOutcome
 from rayqueue.stage.failures import MAX_FAILING_S, SUSPICION_S, FailureReport, FailureStreak, LaneRanges, Verdict
 from rayqueue.stage.inputs.interface import ReadResult, SourceResult
-from rayqueue.stage.records import RESENT_LANE, Batch, Lane, record_id
+from rayqueue.stage.records import RESENT_LANE, Batch, Lane, Records, record_id
 from rayqueue.stage.spec import MAX_RETRY_DELAY_S, MIN_RECOVERY_DELAY_S, StageSpec
 from rayqueue.stage.timer import Timer
 from rayqueue.stage.worker.failure_search import PROOF_TIMEOUT_S
@@ -145,6 +146,28 @@ class End:
 Action = Read | CheckRoom | ReleaseLanes | Rewind | StartCall | AskPeer | RequestVerdict | PrepareLetter | Commit | End
 
 
+@dataclass(frozen=True)
+class Lookahead:
+    """The calls that may follow the running one without an action, for as long as all of them succeed.
+
+    Attributes:
+        call: The running call.
+        run: The pending run from whose start they take their records.
+        records: The records of that run.
+        batches: The number of calls, of which each has `batch_size` records.
+        room: No call may start after the results have exhausted it.
+        deadline_s: The time at which the first results are due for a commit. No call may start later.
+    """
+
+    call: Call
+    run: Run
+    records: Records
+    batches: int
+    batch_size: int
+    room: Room
+    deadline_s: float
+
+
 class Phase(enum.Enum):
     PROCESSING = enum.auto()
     STOPPING = enum.auto()  # The worker waits for its calls, so that none of them is repeated, and commits.
@@ -224,7 +247,7 @@ class WorkerStateMachine:
         forwards_tombstones: See `StageInput`.
 
     Attributes:
-        successes: The number of calls whose results have been added to a checkpoint.
+        successes: The number of calls whose results have been added to a checkpoint. See `Call` for what counts as one.
         has_committed_call: Whether a row of one of those calls has been committed. For a sink, any call counts.
         has_empty_result: Whether one of those calls has returned no row for the targets.
         last_error: The traceback of the last error of a call or a record, or "".
@@ -343,6 +366,27 @@ class WorkerStateMachine:
         if isinstance(outcome, CallFailed):
             self.last_error = outcome.traceback
         self._schedule.end(call, outcome, now_s)
+
+    def on_calls_succeeded(self, lookahead: Lookahead, outcomes: Sequence[CallSucceeded], started_s: float) -> Call:
+        """Handles the progress of a `CallSeries`. No other event may come between `lookahead` and this one.
+
+        Args:
+            lookahead: The calls that were allowed.
+            outcomes: The outcomes of `lookahead.call` and of the first calls after it.
+            started_s: The time at which the next call has started.
+
+        Returns:
+            That call, for which `on_call_ended` must follow.
+        """
+        first, *further = outcomes
+        lane = self._schedule.buffer.lanes[lookahead.records.lane]
+        self.on_call_ended(lookahead.call, first, started_s)
+        if further:
+            rows = range(len(further) * lookahead.batch_size)
+            call = self._start([Candidate(lookahead.run, rows, can_share=False)], lookahead.call.started_s)
+            results = tuple(result for outcome in further for result in outcome.results)
+            self.on_call_ended(call, CallSucceeded(results), started_s)
+        return self._start([Candidate(lane.active[0], range(lookahead.batch_size), can_share=False)], started_s)
 
     def on_verdict(self, verdict: Verdict, now_s: float) -> None:
         assert self._verdict_request is not None
@@ -525,6 +569,18 @@ class WorkerStateMachine:
             times.append(self._transaction.due_s)
         return min((time_s for time_s in times if time_s is not None and time_s > now_s), default=math.inf)
 
+    def lookahead(self, now_s: float) -> Lookahead | None:
+        """Returns the calls that `actions` would start one by one if the only events were their successes, or None."""
+        if len(self._running) != 1 or not self._may_start_calls(now_s) or self._gil_timer.is_running(now_s):
+            return None
+        (call,) = self._running
+        deadline_s = call.started_s + self._spec.commit_interval
+        if now_s >= deadline_s or (ahead := self._schedule.full_batches_ahead()) is None:
+            return None
+        run, batches = ahead
+        room = Room(min(self._flow.room.size, MAX_CHECKPOINT_BYTES - self._checkpoint.size), self._flow.room.records)
+        return Lookahead(call, run, run.records, batches, self._spec.batch_size, room, deadline_s)
+
     def _release_results(self) -> None:
         while (call := self._schedule.buffer.release_next()) is not None:
             self._flow.use(call.results)
@@ -533,7 +589,7 @@ class WorkerStateMachine:
             if call.outcome is not None and call.outcome.was_called:
                 self.successes += 1
                 # A result without rows fits any target, so it does not end a trial.
-                is_empty = bool(self._spec.targets) and not any(result.rows.num_rows for result in call.results)
+                is_empty = bool(self._spec.targets) and not any(result.count for result in call.results)
                 self.has_empty_result |= is_empty
                 self._checkpoint.has_call |= not is_empty
 
@@ -670,11 +726,15 @@ class WorkerStateMachine:
                 if (asked := self._peers.ask(now_s)) is not None:
                     actions.append(AskPeer(asked))
                 break
-            call = self._schedule.start(plan, now_s, is_local=peer is None)
-            self._running[call] = peer
+            call = self._start(plan, now_s, peer)
             request = CallRequest(Batch.of([run.records for run in call.runs]), call.deaths)
             actions.append(StartCall(call, request, peer))
         return actions
+
+    def _start(self, plan: list[Candidate], now_s: float, peer: str | None = None) -> Call:
+        call = self._schedule.start(plan, now_s, is_local=peer is None)
+        self._running[call] = peer
+        return call
 
     def _check_room(self, now_s: float) -> list[Action]:
         if not self._flow.is_check_due(now_s):

@@ -1,7 +1,8 @@
 """A stage's worker, which performs the actions of a `WorkerStateMachine` and makes no decisions. It does not use Ray.
 
 The thread of `run` is the only one that touches the state machine. One further thread reads the input, one writes the
-transactions, one asks for room, and one runs the function. Each passes its events through a queue.
+transactions, one asks for room, and one runs the function. Each passes its events through a queue. The
+successes of a `CallSeries` are the exception, because they must not wake the loop.
 """
 
 from __future__ import annotations
@@ -39,6 +40,7 @@ from rayqueue.stage.worker.output import OutputProducer
 from rayqueue.stage.worker.results import ResultBuilder
 from rayqueue.stage.worker.runner import CallRunner, cannot_continue
 from rayqueue.stage.worker.runs import Call
+from rayqueue.stage.worker.series import CallSeries
 from rayqueue.stage.worker.state_machine import (
     Action,
     AskPeer,
@@ -242,6 +244,7 @@ class StageWorker:
         self._mailbox = _Mailbox()
         self._function = UserFunction(spec)
         self._runner = CallRunner(spec, self._function, self._create_builder, links.announce)
+        self._series = CallSeries()
         self._reader = ThreadPoolExecutor(1, "rayqueue-stage-input")
         self._writer = ThreadPoolExecutor(1, "rayqueue-stage-output")
         self._room_checker = ThreadPoolExecutor(1, "rayqueue-stage-room")
@@ -455,9 +458,10 @@ class StageWorker:
             if now_s - published_s >= PUBLISH_INTERVAL_S:
                 self._snapshot = _Snapshot.of(machine)
                 published_s = now_s
-            deadline_s = min(machine.deadline_s(now_s), now_s + MAX_WAIT_S)
+            deadline_s = min(machine.deadline_s(now_s), self._series.resume(machine, now_s), now_s + MAX_WAIT_S)
             events = self._mailbox.take(max(0.0, deadline_s - time.monotonic()))
             now_s = time.monotonic()
+            self._series.pause(machine, now_s)
             if now_s - deadline_s >= BLOCKED_LOOP_S:
                 machine.on_gil_held(now_s)
             for event in events:
@@ -500,8 +504,15 @@ class StageWorker:
 
         thread.submit(job).add_done_callback(on_done)
 
-    def _on_call_ended(self, call: Call, outcome: Outcome | None) -> None:
+    def _on_call_ended(self, first: Call, outcome: Outcome | None) -> None:
+        """Starts the next call of the series that began with a `StartCall`, or passes the outcome to the loop."""
+        # The loop may still be waiting for the GIL to handle a stop.
+        if not self._stopping.is_set() and (request := self._series.next_request(outcome, time.monotonic())):
+            self._runner.start(request, partial(self._on_call_ended, first))
+            return
+
         def handle(machine: WorkerStateMachine, now_s: float) -> None:
+            call = self._series.end(first)
             if outcome is None:  # The records may have killed the peer, and can kill this worker next.
                 self._runner.announces_batches = True
             elif isinstance(outcome, CallFailed) and all(run.error is None for run in call.runs):

@@ -101,7 +101,7 @@ def running(spec: StageSpec, slot: int = 0, deaths: Callable[..., int] | None = 
 @contextmanager
 def running_worker(worker: StageWorker) -> Iterator[Future[None]]:
     worker.activate()
-    with ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(1, "rayqueue-stage-loop") as pool:
         try:
             yield pool.submit(worker.run)
         finally:

@@ -22,6 +22,8 @@ import pydantic
 import pytest
 
 from rayqueue import errors
+from rayqueue.format.codec import NAME as CODEC_NAME
+from rayqueue.format.schema.schemas import TIMESTAMP_TYPE
 from rayqueue.ingest.target import Target
 from rayqueue.protocol.dead_letters import RecordContent
 from rayqueue.stage.calls import MAX_JOINED_BYTES, UNKNOWN_PARTITION, Result, group_results
@@ -184,6 +186,28 @@ def test_result_that_a_changed_target_rejects_fails_only_its_record(env: Env, co
     assert [letter.value for letter in env.read(spec.dead_letter_topic)] == [b'{"n":2}']
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("config", "column", "good", "bad"),
+    [
+        ({"cleanup.policy": "compact"}, "key", b"k", None),
+        ({"message.timestamp.after.max.ms": 3_600_000}, "timestamp", 0, 4_000_000_000_000),
+    ],
+)
+def test_table_that_needs_no_conversion_fails_only_its_rejected_record(
+    env: Env, config: Any, column: str, good: Any, bad: Any
+) -> None:
+    def function(batch: pa.Table) -> pa.Table:
+        values = [bad if n == 9 else good for n in batch["n"].to_pylist()]
+        return pa.table({"n": batch["n"], column: pa.array(values, pa.binary() if column == "key" else TIMESTAMP_TYPE)})
+
+    target = env.topic(schema=NUMBERS, config=config)
+    spec = new_spec(env, function, target=target, batch_size=1, dead_letter_topic=env.topic())
+    with running(spec) as run:
+        assert wait_for_records(env, spec, run, 20) == [*range(9), *range(10, 20)]
+    assert [letter.value for letter in env.read(spec.dead_letter_topic)] == [b'{"n":9}']
+
+
 def test_result_does_not_fail_for_a_setting_that_was_removed(env: Env) -> None:
     spec = new_spec(env, len, count=0, target=env.topic(schema=NUMBERS, config={"cleanup.policy": "compact"}))
     with OutputProducer(spec, spec.connection) as producer:
@@ -311,7 +335,8 @@ def calls_by_thread(env: Env, columns: int, batches: int) -> Counter[str]:
 def test_calls_share_their_reads_and_appends_and_take_no_step_for_each_column(env: Env) -> None:
     batches = 64
     calls = calls_by_thread(env, columns=60, batches=batches)
-    assert 0 < calls["function"] < 300 * batches
+    assert 0 < calls["function"] < (200 if CODEC_NAME == "compiled" else 300) * batches
+    assert 0 < calls["loop_0"] < 200 * batches
     assert 0 < calls["output_0"] < 40 * batches
     assert 0 < calls["input_0"] < 25 * batches
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection
+from dataclasses import replace
 from functools import partial
 
 from rayqueue.protocol.backlog import Room
@@ -14,6 +15,7 @@ from rayqueue.stage.inputs.interface import ReadResult
 from rayqueue.stage.records import RESENT_LANE, Lane, record_id
 from rayqueue.stage.worker import schedule, state_machine
 from rayqueue.stage.worker.runs import Call
+from rayqueue.stage.worker.series import CallSeries
 from rayqueue.stage.worker.state_machine import (
     Action,
     AskPeer,
@@ -127,6 +129,7 @@ class Worker:
         self._world = supervisor.world
         self._checker = supervisor.checker
         self._machine = WorkerStateMachine(self._world.spec, self._world.source.forwards_tombstones)
+        self._series = CallSeries()
         self._ownership = Ownership()
         self._room = RoomAccount(supervisor.grants, self._on_room_checked)
         self._deadline_s = -math.inf
@@ -210,6 +213,7 @@ class Worker:
         self._blocked_events = None
         if self.is_alive:
             self._gil_held_s = self._world.now_s
+            self._series.pause(self._machine, self._world.now_s)
             self._machine.on_gil_held(self._world.now_s)
             for event in events:
                 event()
@@ -232,6 +236,7 @@ class Worker:
         if self._world.now_s < self._deadline_s:
             missed = [type(action).__name__ for action in self._machine.actions(self._world.now_s)]
             assert not missed, f"missed wake-up: {self.name} could have started {missed}"
+        self._series.pause(self._machine, self._world.now_s)
         event()
         self._act()
 
@@ -239,7 +244,7 @@ class Worker:
         now_s = self._world.now_s
         for action in self._machine.actions(now_s):
             self._perform(action)
-        deadline_s = self._machine.deadline_s(now_s)
+        deadline_s = min(self._machine.deadline_s(now_s), self._series.resume(self._machine, now_s))
         if deadline_s != self._deadline_s and deadline_s != math.inf:
             self._world.scheduler.at(int(deadline_s * 1e6) + 1, self._wake, deadline_s)
         self._deadline_s = deadline_s
@@ -361,6 +366,7 @@ class Worker:
     # Calls
 
     def _start_call(self, action: StartCall) -> None:
+        """Starts the call of an action, or a further one of its series."""
         records = self._world.source.decode(action.request.batch)
         if self._world.trace.on:
             self._log(f"starts call {action.call.number} in {action.peer or 'itself'} with {records}")
@@ -368,7 +374,12 @@ class Worker:
         self._checker.on_call_started(self._ownership, records, self._is_lost)
 
         def on_end(outcome: Outcome | None) -> None:
-            self._post(partial(self._on_call_ended, action.call, records, outcome))
+            if (request := self._series.next_request(outcome, self._world.now_s)) is None:
+                self._post(partial(self._on_call_ended, action.call, records, outcome))
+                return
+            self._checker.counts["calls in a series"] += 1
+            self._checker.on_call_ended(self._ownership, records, outcome, self._is_lost)
+            self._start_call(replace(action, request=request))
 
         if action.peer is None:
             is_careful = self._world.now_s < self._gil_held_s + SUSPICION_S
@@ -384,7 +395,7 @@ class Worker:
         if outcome is None:
             self._announces_batches = True
         self._checker.on_call_ended(self._ownership, records, outcome, self._is_lost)
-        self._machine.on_call_ended(call, outcome, self._world.now_s)
+        self._machine.on_call_ended(self._series.end(call), outcome, self._world.now_s)
 
     def _ask(self, name: str) -> None:
         def respond(slots: int) -> None:
