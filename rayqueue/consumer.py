@@ -423,7 +423,7 @@ class Consumer(BaseConsumer[BlockingDriver]):
         Args:
             batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a `DataFrame`, or `"numpy"` or `"torch"`
                 for a dict of arrays whose first dimension is the number of records. In a DataFrame, integer and boolean
-                columns that contain nulls have pandas' nullable dtypes. NumPy arrays may be read-only. As in
+                columns that contain nulls have pandas' nullable dtypes. You can modify any array in place. As in
                 `train_iterator`, `"torch"` supports numbers, booleans and times (as int64), its default columns omit
                 `topic` and a binary `key`, and a list of numbers becomes one tensor for each row.
             columns: The columns to return, in this order. Other columns are not decoded.

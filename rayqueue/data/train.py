@@ -95,8 +95,8 @@ def train_iterator(
         batch_format: `"pyarrow"` for a `pyarrow.Table`, `"pandas"` for a DataFrame, or `"numpy"` or `"torch"` for a
             dict from column name to array. A scalar column has shape `(batch_size,)`, a fixed-size list of length `n`
             has shape `(batch_size, n)`, and a fixed-shape tensor has shape `(batch_size, *shape)`. Lists and ragged
-            tensors become a NumPy array of arrays, or a list with one PyTorch tensor for each row. NumPy arrays may be
-            read-only. PyTorch supports numbers, booleans and times (as int64), so its default columns omit `topic`
+            tensors become a NumPy array of arrays, or a list with one PyTorch tensor for each row. You can modify any
+            array in place. PyTorch supports numbers, booleans and times (as int64), so its default columns omit `topic`
             and a binary `key`.
         collate: A function that transforms each batch. It runs on the prefetch thread, with the loop's current GPU.
         shuffle: Whether to read the range in a different order in each epoch. The iterator shuffles blocks of a few

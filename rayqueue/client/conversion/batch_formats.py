@@ -6,11 +6,16 @@ can represent all of its values, and otherwise holds Python objects. Only the va
 arrays can contain further values, which belong to the rows outside a slice or are hidden by a null.
 """
 
+# Decision: Each NumPy array in a batch is writable, and has its own memory.
+# Reason: Arrow's memory can be a read-only mapping of a segment, or a response with other records. `torch.from_numpy`
+#   ignores the flag of a read-only array, so an operation in place would crash the process or change those records.
+# Cost: A large batch of numbers takes one copy. The format `"pyarrow"` takes none.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache, partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 from typing import Any, Literal
 
 import numpy as np
@@ -29,7 +34,6 @@ from rayqueue.format.schema.column_types import (
     is_list,
     is_text_or_bytes,
     list_lengths,
-    to_bitmap,
     validity,
     value_offsets,
 )
@@ -54,11 +58,20 @@ def column_to_numpy(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[An
 
     Returns:
         An array of shape `(rows,)`, with one more dimension for each level of fixed-size lists and each dimension of a
-        fixed-shape tensor. It is read-only if it shares Arrow's memory.
+        fixed-shape tensor. It is writable, and so are the arrays in it.
 
     Raises:
         SerializationError: A Python object cannot be unpickled.
     """
+    return _with_own_memory(view_as_numpy(column, kind))
+
+
+def _with_own_memory(values: npt.NDArray[Any]) -> npt.NDArray[Any]:
+    return values if values.flags.owndata else values.copy()
+
+
+def view_as_numpy(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[Any]:
+    """Works like `column_to_numpy` for a caller that copies the result, which can share the column's memory."""
     storage = kind.storage
     column = column_to_storage(column, kind)
     if kind.tensor is not None and kind.tensor.shape is not None and not column.null_count:
@@ -66,12 +79,12 @@ def column_to_numpy(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[An
     if pa.types.is_fixed_size_list(storage) and not column.null_count:
         items = pa.chunked_array([chunk.flatten() for chunk in column.chunks], storage.value_type)
         if not items.null_count:
-            values = column_to_numpy(items, ColumnType(kind.children[0].field.with_name(kind.field.name)))
+            values = view_as_numpy(items, ColumnType(kind.children[0].field.with_name(kind.field.name)))
             return values.reshape(len(column), storage.list_size, *values.shape[1:])
     if any(node.tensor or node.is_pickled for node in kind.walk()):
         return _to_objects(column, kind)
     if _has_exact_dtype(column):
-        return np.asarray(_without_hidden_nulls(column).to_numpy())
+        return _lists_to_arrays(column) if is_list(storage) else np.asarray(column.to_numpy())
     return _to_objects(column, ColumnType(kind.storage_field))
 
 
@@ -100,26 +113,22 @@ def _has_only_plain_lists(array: pa.Array) -> bool:
     return kind in (pa.string(), pa.large_string(), pa.binary(), pa.large_binary())
 
 
-def _without_hidden_nulls(column: pa.ChunkedArray) -> pa.ChunkedArray:
-    """Removes the null items that belong to no list of a column. Arrow would turn all numbers into floats for them."""
-    if not any(map(_has_null_items, column.chunks)):
-        return column
-    return pa.chunked_array(map(_with_visible_items, column.chunks))
+def _lists_to_arrays(column: pa.ChunkedArray) -> npt.NDArray[np.object_]:
+    """Returns an array or None for each row of a column whose chunks have only plain lists."""
+    return np.fromiter(chain.from_iterable(map(_list_rows, column.chunks)), object, len(column))
 
 
-def _has_null_items(array: pa.Array) -> bool:
-    return is_list(array.type) and bool(array.values.null_count or _has_null_items(array.values))
-
-
-def _with_visible_items(array: pa.Array) -> pa.Array:
-    """Returns nested lists as large lists, in which a null has no items. Any other array is returned unchanged."""
-    if not is_list(array.type):
-        return array
-    items = _with_visible_items(flatten(array)[0])
-    is_valid = validity(array)
-    offsets = np.append(0, np.cumsum(np.diff(value_offsets(array)) * is_valid))
-    buffers = [to_bitmap(is_valid), pa.py_buffer(offsets)]
-    return pa.Array.from_buffers(pa.large_list(items.type), len(array), buffers, children=[items])
+def _list_rows(array: pa.Array) -> list[npt.NDArray[Any] | None]:
+    (items,) = flatten(array)  # This omits the items that a null hides.
+    if is_list(items.type):
+        values = np.fromiter(_list_rows(items), object, len(items))
+    else:
+        values = _with_own_memory(items.to_numpy(zero_copy_only=False))
+    lengths = np.diff(value_offsets(array))
+    is_valid = validity(array) if array.null_count else None
+    ends = accumulate((lengths if is_valid is None else lengths * is_valid).tolist(), initial=0)
+    rows: list[Any] = [values[start:end] for start, end in pairwise(ends)]
+    return rows if is_valid is None else [row if valid else None for row, valid in zip(rows, is_valid, strict=True)]
 
 
 def _to_objects(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[np.object_]:
@@ -155,16 +164,14 @@ def to_dataframe(table: pa.Table) -> Any:
         column = table.column(index)
         if pa.types.is_dictionary(field.type) and any(map(_has_unused_categories, column.chunks)):
             column = to_declared(column_to_storage(column, kind), kind)
-        if _needs_objects(column, kind):
-            replacements[index] = pd.Series(_to_objects(column, kind), dtype=object)
+        if holds_objects(kind) or _has_nan_category(column, kind):
+            replacements[index] = pd.Series(column_to_objects(column, kind), dtype=object)
         elif column.null_count and pa.types.is_primitive(field.type) and field.type in _nullable_dtypes():
             replacements[index] = column.to_pandas(types_mapper=_nullable_dtypes().get)
         elif pa.types.is_dictionary(field.type):
             # The chunks together can have more categories than the declared indices can address.
             wide = pa.dictionary(pa.int32(), field.type.value_type, field.type.ordered)
             table = table.set_column(index, field.name, column.cast(wide))
-        elif is_list(field.type):
-            table = table.set_column(index, field.name, _without_hidden_nulls(column))
         if index in replacements:
             table = table.set_column(index, field.name, pa.nulls(len(column)))
     try:
@@ -189,15 +196,23 @@ def _to_series(field: pa.Field, column: pa.ChunkedArray) -> Any:
         return pd.Series(_to_objects(column, ColumnType(field)), dtype=object, name=field.name)
 
 
-def _needs_objects(column: pa.ChunkedArray, kind: ColumnType) -> bool:
-    """Returns whether Arrow's own conversion to pandas would change a value that no nullable dtype can hold either."""
+def holds_objects(kind: ColumnType) -> bool:
+    """Returns whether a column of a DataFrame has the dtype `object` for any values, because no other one fits."""
     if kind.has_extension:
         return not _has_pandas_dtype(kind)
-    if pa.types.is_nested(column.type):
-        return not all(map(_has_only_plain_lists, column.chunks))
-    if pa.types.is_dictionary(column.type) and pa.types.is_floating(kind.storage):  # NaN cannot be a category.
-        return any(pc.any(pc.is_nan(chunk.dictionary)).as_py() for chunk in column.chunks)
-    return bool(pa.types.is_interval(column.type))
+    return bool(pa.types.is_nested(kind.field.type) or pa.types.is_interval(kind.field.type))
+
+
+def column_to_objects(column: pa.ChunkedArray, kind: ColumnType) -> npt.NDArray[np.object_]:
+    """Returns the values for a DataFrame's column of objects. A plain list becomes a NumPy array, as in Arrow."""
+    has_plain_lists = is_list(column.type) and not kind.has_extension and all(map(_has_only_plain_lists, column.chunks))
+    return _lists_to_arrays(column) if has_plain_lists else _to_objects(column, kind)
+
+
+def _has_nan_category(column: pa.ChunkedArray, kind: ColumnType) -> bool:
+    """Returns whether a dictionary has a NaN, which pandas does not accept as a category."""
+    has_floats = pa.types.is_dictionary(column.type) and pa.types.is_floating(kind.storage) and not kind.has_extension
+    return has_floats and any(pc.any(pc.is_nan(chunk.dictionary)).as_py() for chunk in column.chunks)
 
 
 def _has_pandas_dtype(kind: ColumnType) -> bool:
@@ -251,7 +266,7 @@ def column_to_numbers(column: pa.ChunkedArray, kind: ColumnType, nan_is_null: bo
             return items.reshape(len(column), kind.storage.list_size, *items.shape[1:])
         ends = accumulate(length for chunk in chunks for length in list_lengths(chunk).tolist())
         return [items[start:end] for start, end in pairwise([0, *ends])]
-    array = column_to_numpy(column, kind)
+    array = view_as_numpy(column, kind)
     if kind.tensor is not None and kind.tensor.shape is None and kind.tensor.dtype.kind in "biuf":
         return list(array)
     if array.dtype.kind in "mM":
@@ -284,7 +299,8 @@ def parse_batch_format(batch_format: Any, further_formats: Sequence[str] = ()) -
     if batch_format == "default":
         return "numpy"
     if batch_format not in formats:
-        raise ConfigError(f"batch_format must be one of {', '.join(map(repr, formats))}, not {batch_format!r}.")
+        advice = f" For batches of that many rows, pass batch_size={batch_format}." if type(batch_format) is int else ""
+        raise ConfigError(f"batch_format must be one of {', '.join(map(repr, formats))}, not {batch_format!r}.{advice}")
     if batch_format == "pandas":
         PANDAS.require()  # A later error would come after the reader has moved past the first records.
     return str(batch_format)

@@ -7,7 +7,7 @@ one table for many small batches. Each batch is the same as if its rows had been
 # Decision: An Arrow batch shares the memory of the whole table. A batch in any other format is a copy of its slice.
 # Reason: A slice of an array of objects would keep all objects alive. A copy of Arrow's columns would cost as much as
 #   the calls that the slicing saves, and they share the memory of their stored batch in any case.
-# Cost: Keeping one Arrow batch keeps up to `MAX_TABLE_BYTES`.
+# Cost: Keeping one Arrow batch, or one of pandas' columns of strings, keeps the response or the mapping of its records.
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ from rayqueue.client.conversion.batch_formats import (
     BATCH_CONVERTERS,
     column_to_numbers,
     column_to_numpy,
+    column_to_objects,
+    holds_objects,
     parse_batch_format,
     to_dataframe,
+    view_as_numpy,
 )
 from rayqueue.client.conversion.decoding import column_to_storage, to_declared
 from rayqueue.client.conversion.tables import ADDED_KEY, LEADING_COLUMNS, allowing_nulls
@@ -169,9 +172,9 @@ def _split_array(column: pa.ChunkedArray, kind: ColumnType, batches: Sequence[sl
         return [column_to_numpy(column, kind)]
     stored = column_to_storage(column, kind)
     if _has_one_dtype(stored):
-        values = column_to_numpy(column, kind)
+        values = view_as_numpy(column, kind)
         return [values[rows].copy() for rows in batches]
-    if pa.types.is_integer(stored.type) and (values := column_to_numpy(column, kind)).dtype != object:
+    if pa.types.is_integer(stored.type) and (values := view_as_numpy(column, kind)).dtype != object:
         # The floats are exact, so the batches without a null can have their integers back.
         counts = _count_nulls(stored, batches)
         integer = np.dtype(stored.type.to_pandas_dtype())
@@ -199,11 +202,19 @@ def _split_frame(table: pa.Table, columns: BatchColumns, batches: Sequence[slice
     """Returns the result of `to_dataframe` for each slice. A batch converts only the columns whose dtype can vary."""
     if len(batches) == 1:
         return list(map(to_dataframe, columns.slice_table(table, batches)))
+    import pandas as pd
+
     types = pa.types
     shared = table.columns
+    objects = {}
     varying: list[list[int]] = [[] for _ in batches]
     for position, (column, kind) in enumerate(zip(table.columns, columns.types.values(), strict=True)):
-        if not kind.is_plain or kind.children or types.is_interval(kind.storage):
+        if holds_objects(kind):
+            shared[position] = pa.nulls(len(table))
+            # Each batch is converted alone, because its values decide their form, and its arrays share memory.
+            objects[position] = np.concatenate([column_to_objects(column[rows], kind) for rows in batches])
+            continue
+        if not kind.is_plain:
             shared[position] = pa.nulls(len(table))
             affected = varying
         elif column.null_count and (types.is_integer(kind.storage) or types.is_boolean(kind.storage)):
@@ -214,6 +225,8 @@ def _split_frame(table: pa.Table, columns: BatchColumns, batches: Sequence[slice
         for positions in affected:
             positions.append(position)
     whole = pa.table(shared, names=table.column_names).to_pandas()
+    for position, values in objects.items():
+        whole.isetitem(position, pd.Series(values, dtype=object))
     parts = columns.slice_table(table, batches) if any(varying) else []
     frames = []
     for number, (rows, positions) in enumerate(zip(batches, varying, strict=True)):

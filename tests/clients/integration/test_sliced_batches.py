@@ -154,6 +154,28 @@ def test_changing_a_batch_does_not_change_another(env: Env, read: Reader, batch_
 
 
 @pytest.mark.slow
+@every_reader
+@pytest.mark.parametrize("batch_format", ["numpy", "pandas"])
+@pytest.mark.parametrize("size", [7, 40])
+def test_arrays_of_a_batch_are_writable_and_have_its_own_memory(env: Env, read: Reader, batch_format: str, size: int):
+    def arrays_in(value: Any) -> list[np.ndarray]:
+        return [one for item in value for one in arrays_in(item)] if value.dtype == object else [value]
+
+    numbers = np.ones((40, 2, 2))
+    columns = {
+        "tensor": pa.FixedShapeTensorArray.from_numpy_ndarray(numbers),
+        "lists": pa.array(numbers.tolist()),
+        "pair": pa.array(numbers[:, 0].tolist(), pa.list_(pa.float64(), 2)),
+    }
+    topic = topic_with(env, pa.table(columns | {"number": numbers[:, 0, 0]}))
+    names = [*columns, "number"] if batch_format == "numpy" else list(columns)
+    for batch in read(env, topic, size, batch_format=batch_format):
+        for array in (one for name in names for one in arrays_in(np.asarray(batch[name]))):
+            owner = array if array.base is None else array.base
+            assert array.flags.writeable and owner.flags.owndata and owner.size <= 4 * size
+
+
+@pytest.mark.slow
 def test_keeping_one_batch_does_not_keep_the_objects_of_the_others(env: Env):
     topic = topic_with(env, pa.table({"text": [f"text {n}" for n in range(ROWS)], "n": range(ROWS)}))
     batches = list(exact(env, topic, 2, batch_format="numpy"))
