@@ -486,6 +486,7 @@ class _Iteration[T](AsyncIterator[T]):
         task = consumer._looping_task
         is_continuing = task is not None and task() is asyncio.current_task() and not consumer._core.needs_attention
         if is_continuing and (self._recipient is None or self._recipient.continue_reading()):
+            # Python can run a signal handler after a call of `next`, and its exception would lose the message.
             for message in self._messages:
                 return message  # type: ignore[return-value]
         bounded = self._stop_at is not None

@@ -335,9 +335,9 @@ class FetchCollector:
             self._keep_for_seek(state, int(visible * batch_bytes))
         self._begin_result(state, decoded.leader_epoch)
         self._start_turn(state)
-        batches: deque[Any] = deque([None])  # The position passes the first batch now, and `convert` adds the others.
+        batches: deque[Any] = deque()
         prepared = self._prepared = self._subscriptions.prepare(state, batches, rows.offsets, size)
-        next(prepared.results)
+        prepared.count_as_taken()  # `convert` returns the first batch, and puts only the others into the queue.
 
         def convert() -> Any:
             slices = [slice(at, at + size) for at in range(0, table.num_rows, size)]

@@ -235,6 +235,10 @@ class PreparedResults:
         """The first offset of the last result that the application has taken."""
         return int(self.offsets[max(0, self.returned_count - self.size)])
 
+    def count_as_taken(self) -> None:
+        """Moves the position past a result that the application receives directly, and that is not in the queue."""
+        next(self._turns)
+
     def withdraw(self) -> None:
         """Ends the iterator. This is one step for other threads and for signal handlers, and keeps the position."""
         self._withdrawn.extend(self._turns)
