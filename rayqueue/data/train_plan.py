@@ -101,7 +101,7 @@ class TrainingPlan:
 
     def offsets(self, rank: int, shard: int, first_step: int, end_step: int) -> list[Slice]:
         """Returns the offsets that a shard contributes from one step (inclusive) to another (exclusive), in order."""
-        return self._select(self._index(rank, shard, first_step), self._index(rank, shard, end_step))
+        return self._select(self.index(rank, shard, first_step), self.index(rank, shard, end_step))
 
     def remaining_after(self, steps: int) -> list[Slice]:
         """Returns the offsets of all ranks that have not been consumed after a number of steps."""
@@ -109,18 +109,22 @@ class TrainingPlan:
         shards = [(rank, shard) for rank in range(self._ranks) for shard in range(self.shards)]
         return [part for rank, shard in shards for part in self.offsets(rank, shard, steps, end)]
 
-    def steps_of(self, rank: int, shard: int, partition: int, offsets: Numbers) -> tuple[Numbers, int]:
-        """Returns the step of each of a shard's consecutive offsets, and the step of the offset that follows them.
-
-        In the example of the class, the result for `a b` is `([0, 1], 3)`. After the end of a shard, it is `steps`.
-        """
+    def indexes_of(self, partition: int, offsets: Numbers) -> Numbers:
+        """Returns the index of each offset in the concatenation of the slices."""
         starts, shifts = self._slices_by_partition[partition]
-        indexes = offsets + shifts[starts.searchsorted(offsets, "right") - 1]
+        return offsets + shifts[starts.searchsorted(offsets, "right") - 1]
+
+    def steps_of[T: (int, Numbers)](self, rank: int, shard: int, indexes: T) -> T:
+        """Returns the step of each index of a shard. In the example of the class, those of `a b` are 0 and 1."""
         # Each later offset of the shard stands for one more turn of all shards.
-        later_in_shard = self._index(rank, shard, self.steps + 1) - 1 - np.append(indexes, indexes[-1] + 1)
+        later_in_shard = self.index(rank, shard, self.steps + 1) - 1 - indexes
         share_length = self._share_length + (rank < self._longer_shares)
-        steps = (share_length - 1 - shard - later_in_shard * self.shards) // self.batch_size
-        return steps[:-1], int(steps[-1]) if later_in_shard[-1] >= 0 else self.steps
+        return (share_length - 1 - shard - later_in_shard * self.shards) // self.batch_size
+
+    def step_after(self, rank: int, shard: int, index: int) -> int:
+        """Returns the step of a shard's next index. After the end of the shard, it is `steps`."""
+        is_last = index + 1 >= self.index(rank, shard, self.steps + 1)
+        return self.steps if is_last else self.steps_of(rank, shard, index + 1)
 
     @cached_property
     def _slices_by_partition(self) -> dict[int, tuple[Numbers, Numbers]]:
@@ -132,7 +136,7 @@ class TrainingPlan:
         arrays = {partition: np.array(sorted(pairs), np.int64).T.copy() for partition, pairs in found.items()}
         return {partition: (starts, shifts) for partition, (starts, shifts) in arrays.items()}
 
-    def _index(self, rank: int, shard: int, step: int) -> int:
+    def index(self, rank: int, shard: int, step: int) -> int:
         """Returns the position of a shard before a step, as an index into the concatenation of the slices."""
         share_start = rank * self._share_length + min(rank, self._longer_shares)
         share_length = self._share_length + (rank < self._longer_shares)

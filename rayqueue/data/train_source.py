@@ -13,10 +13,9 @@ from __future__ import annotations
 import logging
 import sys
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass, replace
-from functools import partial
 from itertools import pairwise, starmap
 from typing import Any, NamedTuple
 
@@ -155,8 +154,7 @@ class TrainingSource:
             cache = _PageCache(reader, self.whole - unneeded, columns, region_size)
             sources = [cache.read(shard) for shard in shards]
         cursors = [
-            _ShardCursor(source, selected, partial(plan.steps_of, rank, shard), steps.start)
-            for shard, source in enumerate(sources)
+            _ShardCursor(source, selected, plan, rank, shard, steps.start) for shard, source in enumerate(sources)
         ]
         batch_columns = BatchColumns(schema)
         while steps:
@@ -167,24 +165,29 @@ class TrainingSource:
                 count = 1
             end = min(steps.stop, steps.start + count, *(cursor.unread_step for cursor in cursors))
             pieces = [piece for cursor in cursors for piece in cursor.take(end)]
-            table, batches = _sort_by_step(pieces, range(steps.start, end), batch_columns)
+            table, batches = _sort_by_step(pieces, plan, rank, range(steps.start, end), batch_columns)
             yield from converter.split(table, batch_columns, batches)
             steps = range(end, steps.stop)
 
 
 class _Rows(NamedTuple):
-    """Consecutive records of a shard, and the step of each."""
+    """Consecutive records of a shard, and the result of `TrainingPlan.indexes_of` for them."""
 
     table: pa.Table
-    steps: Numbers
+    shard: int
+    indexes: Numbers
 
 
-def _sort_by_step(pieces: list[_Rows], steps: range, columns: BatchColumns) -> tuple[pa.Table, list[slice]]:
+def _sort_by_step(
+    pieces: list[_Rows], plan: TrainingPlan, rank: int, steps: range, columns: BatchColumns
+) -> tuple[pa.Table, list[slice]]:
     """Returns one table with the records of all shards, and the slice for each step. It keeps the order of a step."""
     if not pieces:
         return pa.Table.from_batches([], columns.schema), [slice(0, 0)] * len(steps)
     table = concat_tables([piece.table for piece in pieces])
-    row_steps = np.concatenate([piece.steps for piece in pieces])
+    if len(steps) == 1:
+        return table, [slice(0, len(table))]
+    row_steps = np.concatenate([plan.steps_of(rank, piece.shard, piece.indexes) for piece in pieces])
     if (row_steps[1:] < row_steps[:-1]).any():
         table = columns.reorder(table, row_steps.argsort(kind="stable"))
     ends = np.bincount(row_steps - steps.start, minlength=len(steps)).cumsum().tolist()
@@ -291,7 +294,9 @@ class _ShardCursor:
         tables: The shard's records in order. The last two columns are the partition and the offset. No table spans
             two slices.
         names: The columns to keep.
-        steps_of: `TrainingPlan.steps_of` for the shard.
+        plan: The plan of the epoch.
+        rank: The rank that has the shard.
+        shard: The number of the shard.
         first_step: The step at which `tables` starts.
 
     Attributes:
@@ -303,14 +308,18 @@ class _ShardCursor:
         self,
         tables: Iterator[_SizedTable],
         names: list[str],
-        steps_of: Callable[[int, Numbers], tuple[Numbers, int]],
+        plan: TrainingPlan,
+        rank: int,
+        shard: int,
         first_step: int,
     ) -> None:
         self.unread_step = first_step
         self.row_bytes = 0.0
         self._tables = tables
         self._names = names
-        self._steps_of = steps_of
+        self._plan = plan
+        self._rank = rank
+        self._shard = shard
         self._rows: deque[_Rows] = deque()
         self._taken = 0  # The number of rows that have been taken from the first of those.
 
@@ -321,16 +330,18 @@ class _ShardCursor:
                 self.unread_step = sys.maxsize
                 return
             table, self.row_bytes = found
-            steps, self.unread_step = self._steps_of(table.column(-2)[0].as_py(), table.column(-1).to_numpy())
-            self._rows.append(_Rows(table.select(self._names), steps))
+            indexes = self._plan.indexes_of(table.column(-2)[0].as_py(), table.column(-1).to_numpy())
+            self._rows.append(_Rows(table.select(self._names), self._shard, indexes))
+            self.unread_step = self._plan.step_after(self._rank, self._shard, int(indexes[-1]))
 
     def take(self, end_step: int) -> Iterator[_Rows]:
         """Yields the records before a step, and removes them."""
-        while self._rows and (count := int(self._rows[0].steps.searchsorted(end_step))) > self._taken:
-            table, steps = self._rows[0]
-            yield _Rows(table.slice(self._taken, count - self._taken), steps[self._taken : count])
+        end = self._plan.index(self._rank, self._shard, end_step)
+        while self._rows and (count := int(self._rows[0].indexes.searchsorted(end))) > self._taken:
+            table, shard, indexes = self._rows[0]
+            yield _Rows(table.slice(self._taken, count - self._taken), shard, indexes[self._taken : count])
             self._taken = count
-            if count < len(steps):
+            if count < len(indexes):
                 return
             self._rows.popleft()
             self._taken = 0

@@ -117,7 +117,8 @@ def test_plan_gives_each_offset_the_step_that_reads_it(soak: int) -> None:
         ]
         following = [*(step for step, _, _ in planned[1:]), plan.steps]
         for (step, partition, offset), next_step in zip(planned, following, strict=False):
-            steps, found = plan.steps_of(rank, shard, partition, np.array([offset]))
+            indexes = plan.indexes_of(partition, np.array([offset]))
+            steps, found = plan.steps_of(rank, shard, indexes), plan.step_after(rank, shard, int(indexes[0]))
             assert (steps.tolist(), min(found, plan.steps)) == ([step], next_step)
 
 
