@@ -427,11 +427,11 @@ class SimulatedProducer(Producer):
     def _open(self) -> None:
         Driver(self._cluster, self)
 
-    def _call(self, call: Callable[[], Any], bounded: bool = True) -> Any:
+    def _call(self, call: Callable[..., Any], *arguments: Any, bounded: bool = True) -> Any:
         """Waits without the real clock, which would make the run depend on the machine."""
         while True:
             try:
-                return call()
+                return call(*arguments)
             except WouldBlock as blocked:
                 self._driver.run(blocked.wait(None))
 
