@@ -20,6 +20,7 @@ from hypothesis import HealthCheck, given, settings, strategies as st
 
 import rayqueue.aio
 from rayqueue.client.conversion.table_converter import TableConverter
+from rayqueue.client.producer.batches import TopicBatch
 from rayqueue.client.producer.topic import ProducerTopic
 from rayqueue.errors import InvalidRecord, InvalidTimestamp, RecordTooLarge, SchemaMismatch, SerializationError
 from rayqueue.format import codec
@@ -228,6 +229,21 @@ def test_schema_change_between_two_calls_reaches_the_second_one(env: Env, form: 
     env.admin.alter_topic_schema(topic, rename={"a": "b", "b": "a"})
     env.default_producer.produce_batch(topic, data).result(TIMEOUT)
     assert read(env, topic, ["a", "b"]).select(["a", "b"]).to_pydict() == {"a": [2, 1], "b": [1, 2]}
+
+
+def test_schema_change_that_rejects_all_records_fails_them_together_despite_a_table(env: Env, monkeypatch) -> None:
+    divided = []
+    divide = TopicBatch.divide
+    monkeypatch.setattr(TopicBatch, "divide", lambda batch, piece: divided.append(piece) or divide(batch, piece))
+    topic = env.topic(schema={"a": int, "b": int})
+    producer = env.producer(linger_ms=60_000)
+    futures = [producer.produce(topic, {"a": number, "b": number}) for number in range(500)]
+    futures.append(producer.produce_batch(topic, pa.table({"a": [1], "b": [1]})))
+    env.admin.alter_topic_schema(topic, drop=["b"], add={"b": pa.list_(pa.string())})
+    with pytest.raises(SchemaMismatch):
+        producer.flush(TIMEOUT)
+    assert {type(future.exception(TIMEOUT)) for future in futures} == {SchemaMismatch}
+    assert len(divided) < 20
 
 
 @pytest.mark.parametrize("seed", range(6))

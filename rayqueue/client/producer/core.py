@@ -21,7 +21,7 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._excerpts import quoted
+from rayqueue._excerpts import excerpt, quoted
 from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.conversion.dict_columns import as_columns
 from rayqueue.client.conversion.large_inputs import divide
@@ -274,7 +274,9 @@ class ProducerCore:
 
     def _prepare_callback(self, on_delivery: object) -> None:
         if not callable(on_delivery):
-            raise TypeError(f"on_delivery must be a function that takes (error, metadata), not {quoted(on_delivery)}.")
+            raise TypeError(
+                f"on_delivery must be a function that takes (error, metadata), not {excerpt(quoted(on_delivery))}."
+            )
         if not self.context.callbacks.started and self.sender.error is None:
             self.context.callbacks.start()
 

@@ -844,11 +844,11 @@ def _may_have_valid_part(
         return False
     if isinstance(error, InvalidRecord):
         return not queue.rejects_every_record(batch, error)
-    if others or first.batch.tables:  # Only the leader checks the text of a table.
-        return True
-    # Any other error of the schema applies to every single record of a slice, which would then fail one at a time.
-    is_failed_conversion = isinstance(error, SchemaMismatch) and queue.topic.is_outdated(batch.schema_version)
-    return is_failed_conversion and queue.can_convert_some_record(batch)
+    if isinstance(error, SchemaMismatch) and queue.topic.is_outdated(batch.schema_version):
+        return bool(others) or queue.can_convert_some_record(batch)
+    # Only the leader checks the text of a table. Any other error of the schema applies to every single record of a
+    # slice, which would then fail one at a time.
+    return bool(others or first.batch.tables)
 
 
 def _apply_identity(queue: PartitionQueue, identity: FixedIdentity) -> None:

@@ -511,7 +511,7 @@ class ProducerTopic:
     def unknown_partition(self, partition: object) -> UnknownTopicOrPartition:
         """Returns the error for a partition that the topic does not have."""
         return UnknownTopicOrPartition(
-            f"Topic {self.name!r} has partitions 0 to {self.partition_count - 1}, not {partition!r}. To add "
+            f"Topic {self.name!r} has partitions 0 to {self.partition_count - 1}, not {quoted(partition)}. To add "
             f"partitions, run {advised('topic add-partitions', self.name, 'TOTAL')}."
         )
 

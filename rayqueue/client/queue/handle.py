@@ -29,7 +29,7 @@ from typing import Any, Self, TypeVar, overload
 
 from msgspec.structs import replace
 
-from rayqueue._excerpts import quoted
+from rayqueue._excerpts import excerpt, quoted
 from rayqueue._internal.clock import monotonic_s
 from rayqueue._internal.interrupts import InterruptSafeLock, is_exit_on_signal
 from rayqueue.client.admin.queues import open_queue_request
@@ -773,7 +773,7 @@ def _checked_timeout(block: bool, timeout: Duration | None) -> float | None:
         return None
     seconds = timeout if type(timeout) is float else to_seconds(timeout, "timeout")
     if not seconds >= 0:
-        raise ValueError(f"timeout must be a non-negative number of seconds, or None, not {quoted(timeout)}.")
+        raise ValueError(f"timeout must be a non-negative number of seconds, or None, not {excerpt(quoted(timeout))}.")
     return None if seconds == math.inf else seconds
 
 
