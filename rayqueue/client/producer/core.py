@@ -718,9 +718,8 @@ def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> l
         if copy is None and (encoded := topic.encode_rows(data, key_column)) is not None:
             return [encoded]
         for table in [copy] if copy else (topic.convert_data(part, key_column) for part in divide(as_columns(data))):
-            # The rules accept the current time, and otherwise concern only keys and optional columns.
-            if topic.checks_records and (table.has_timestamps or table.attributes or topic.requires_key):
-                topic.check_rows(table.rows)
+            if topic.checks_records:
+                topic.check_converted(table)
             tables.append(table)
     except _REJECTIONS as error:
         if tables:

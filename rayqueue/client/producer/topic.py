@@ -40,7 +40,7 @@ from rayqueue.format.codec.plain import TableCopier
 from rayqueue.format.codec.types import USUAL_TIMESTAMPS, Table, read_table
 from rayqueue.format.log.record_rules import accepted_timestamps, check_records, check_summary
 from rayqueue.format.schema.column_types import boolean_array
-from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, reassigned_names
+from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, reassigned_names, timestamp_position
 from rayqueue.format.schema.schema_changes import SchemaCheck
 from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
 from rayqueue.net.framing import SMALL_FRAME_BYTES
@@ -356,6 +356,17 @@ class ProducerTopic:
     def check_rows(self, rows: pa.RecordBatch) -> None:
         """Raises the error with which the leader would reject converted rows, and with them their whole batch."""
         check_records(self.record_settings, wall_ms(), self.schemas.version_of(rows), rows)
+
+    def check_converted(self, table: ConvertedTable) -> None:
+        """Works like `check_rows`, but decodes a message only for the rules that need more than its timestamps."""
+        settings = self.record_settings
+        is_large_with_times = table.has_timestamps and isinstance(table.content, pa.RecordBatch)
+        if settings.compacted or table.attributes or is_large_with_times:
+            self.check_rows(table.rows)
+        elif table.has_timestamps and table.count:  # The rules accept the current time.
+            position = timestamp_position(len(table.schema.stored()), 0)
+            low, high = copier_of(table.schema, 0).time_range(table.content, position)
+            check_summary(settings, wall_ms(), 0, table.count, 0, low, high, "producer")
 
     # Schema changes
 

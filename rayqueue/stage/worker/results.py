@@ -9,18 +9,16 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.conversion.dict_columns import as_columns
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.large_inputs import divide
 from rayqueue.client.conversion.schema_cache import per_schema
-from rayqueue.client.conversion.table_converter import copier_of, has_position
+from rayqueue.client.conversion.table_converter import has_position
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.producer.topic import ProducerTopic
 from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch, SerializationError
 from rayqueue.format.batch_header import HAS_TOMBSTONES
-from rayqueue.format.log.record_rules import check_summary
 from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.stage.calls import UNKNOWN_PARTITION, EncodedRows, Result
 from rayqueue.stage.inputs import tombstones
@@ -185,15 +183,10 @@ class ResultBuilder:
 
 def _copy_unchanged(target: ProducerTopic, table: Any) -> EncodedRows | None:
     """Returns a copy of a small table that needs no conversion, or None if it needs `convert_result`."""
-    settings = target.record_settings
-    if settings.compacted:  # The rule for keys needs the decoded rows.
-        return None
     try:
         if (copy := target.copy_unchanged(table, None)) is None:
             return None
-        if copy.has_timestamps:  # The rules accept the current time.
-            low, high = copier_of(copy.schema, copy.attributes).time_range(copy.content, len(copy.schema.declared))
-            check_summary(settings, wall_ms(), copy.attributes, copy.count, 0, low, high)
+        target.check_converted(copy)
     except InvalidRecord, SchemaMismatch, SerializationError:
         return None
     size = max(1, copy.message_size - target.metadata_size)

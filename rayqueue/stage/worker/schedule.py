@@ -202,7 +202,10 @@ class CallSchedule:
         return self._is_full(sum(map(len, records)), _size(records))
 
     def _fill(self, group: list[Candidate]) -> list[Candidate]:
-        """Returns as many of the candidates' rows as fit into one batch, and at least one."""
+        """Returns as many of the candidates' rows as fit into one batch, and at least one.
+
+        `full_batches_ahead` must know each reason for which a batch can have fewer than `batch_size` rows.
+        """
         first = group[0].run.records
         rows_left = 1 if group[0].run.is_isolated else self._spec.batch_size
         bytes_left = MAX_BATCH_BYTES

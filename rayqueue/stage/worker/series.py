@@ -20,14 +20,21 @@ from rayqueue.stage.worker.flow_control import room_after
 from rayqueue.stage.worker.runs import Call
 from rayqueue.stage.worker.state_machine import Lookahead, WorkerStateMachine
 
+# Only a short call gains. After a long one that holds the GIL, the threads of a commit need the pause for their turn.
+MAX_CALL_S = 0.005
+
 
 class CallSeries:
     """The calls that follow a `StartCall` without an action of their own. All times are monotonic and in seconds.
 
     The function's thread calls `next_request`, and the loop calls the other methods.
+
+    Args:
+        max_call_s: A longer call ends the series.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_call_s: float = MAX_CALL_S) -> None:
+        self._max_call_s = max_call_s
         self._lock = threading.Lock()
         self._lookahead: Lookahead | None = None
         self._room = NO_ROOM  # What remains of its room.
@@ -42,6 +49,7 @@ class CallSeries:
         with self._lock:
             self._lookahead = lookahead
             self._room = lookahead.room
+            self._started_s = lookahead.call.started_s
         return lookahead.deadline_s
 
     def pause(self, machine: WorkerStateMachine, now_s: float) -> None:
@@ -62,7 +70,7 @@ class CallSeries:
         """Keeps the outcome of a call and returns the next call, or returns None if the outcome ends the series."""
         with self._lock:
             ahead = self._lookahead
-            if ahead is None or not isinstance(outcome, CallSucceeded):
+            if ahead is None or not isinstance(outcome, CallSucceeded) or now_s - self._started_s > self._max_call_s:
                 return None
             index = len(self._outcomes)
             self._room = room_after(self._room, outcome.results)

@@ -129,7 +129,7 @@ class Worker:
         self._world = supervisor.world
         self._checker = supervisor.checker
         self._machine = WorkerStateMachine(self._world.spec, self._world.source.forwards_tombstones)
-        self._series = CallSeries()
+        self._series = CallSeries(max_call_s=math.inf)
         self._ownership = Ownership()
         self._room = RoomAccount(supervisor.grants, self._on_room_checked)
         self._deadline_s = -math.inf

@@ -21,6 +21,7 @@ from rayqueue.stage.worker.state_machine import Commit, Read, StartCall, WorkerS
 from tests.stage.unit.calls import SPEC, SUCCESS, VALUE_ERROR, records_of
 
 COMMIT_INTERVAL_S = 10.0
+MAX_CALL_S = 100.0
 BACKLOG = (ReadRecords(records_of(range(20))),)
 
 
@@ -30,7 +31,7 @@ class Worker:
     def __init__(self, parts: tuple[ReadRecords, ...] = BACKLOG, room: Room = UNLIMITED_ROOM, **settings: Any) -> None:
         spec = replace(SPEC, **{"batch_size": 2, "commit_interval": COMMIT_INTERVAL_S, "retry_delay": 0, **settings})
         self.machine = WorkerStateMachine(spec, forwards_tombstones=True)
-        self.series = CallSeries()
+        self.series = CallSeries(MAX_CALL_S)
         self.now_s = 0.0
         self.machine.on_room_checked(room, self.now_s)
         self.machine.on_read(ReadResult(list(parts), {part.records.lane: 100 for part in parts}), self.now_s)
@@ -160,3 +161,10 @@ def test_series_does_not_pass_isolated_records() -> None:
     worker.machine.on_isolation_changed({0: (2, 3)}, ())
     worker.wake(lambda: worker.machine.on_read(ReadResult([ReadRecords(records_of(range(2, 20)))], {0: 20}), 0.0))
     assert not worker.succeed()
+
+
+def test_long_call_ends_the_series():
+    worker = Worker(commit_interval=10 * MAX_CALL_S)
+    assert worker.series.next_request(SUCCESS, MAX_CALL_S) is not None
+    assert worker.series.next_request(SUCCESS, 2 * MAX_CALL_S) is not None
+    assert worker.series.next_request(SUCCESS, 3.5 * MAX_CALL_S) is None
