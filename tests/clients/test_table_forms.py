@@ -193,6 +193,56 @@ def test_corrupt_table_that_follows_a_valid_one_is_rejected(env: Env, rows: int)
     assert not len(env.default_producer)
 
 
+TEXT_CONTAINERS: dict[str, Callable[[pa.Array], pa.Array]] = {
+    "string": lambda texts: texts,
+    "large string": lambda texts: texts.cast(pa.large_string()),
+    "struct": lambda texts: pa.StructArray.from_arrays([texts], ["inner"]),
+    "list": lambda texts: pa.ListArray.from_arrays(np.arange(len(texts) + 1), texts),
+    "fixed list": lambda texts: pa.FixedSizeListArray.from_arrays(texts, 1),
+    "map": lambda texts: pa.MapArray.from_arrays(np.arange(len(texts) + 1), texts, pa.nulls(len(texts), pa.int8())),
+}
+
+
+def unchecked_text(values: list[bytes]) -> pa.Array:
+    return pa.array(values, pa.binary()).view(pa.string())
+
+
+@pytest.mark.parametrize("size", [1, 300_000], ids=["small", "large"])
+@pytest.mark.parametrize("invalid", [[b"", b"\xff"], [b"\xc3", b"\xbc"]], ids=["byte", "divided character"])
+@pytest.mark.parametrize("container", TEXT_CONTAINERS)
+def test_text_that_is_not_utf8_is_rejected_only_in_its_own_slice(
+    container: str, invalid: list[bytes], size: int
+) -> None:
+    table = pa.table({"text": TEXT_CONTAINERS[container](unchecked_text(["ü".encode() * size] * 2 + invalid))})
+    converter = TableConverter(typed_schema(table.schema), "t")
+    assert converter.convert(table[:2], NOW)["text"].to_pylist() == table[:2]["text"].to_pylist()
+    for rows in table, table[2:]:
+        assert converter.copy_unchanged(rows, None, NOW) is None
+        with pytest.raises(SchemaMismatch) as caught:
+            converter.convert(rows, NOW)
+        assert caught.value.field == "text"
+
+
+def test_text_that_is_not_utf8_is_accepted_where_it_is_not_stored_as_text() -> None:
+    texts = unchecked_text([b"\xff", b"a"])
+    hidden = pa.Array.from_buffers(pa.string(), 2, [pa.py_buffer(b"\2"), *texts.buffers()[1:]])
+    converter = TableConverter(typed_schema(pa.schema({"raw": pa.binary(), "text": pa.string()})), "t")
+    rows = converter.convert(pa.table({"raw": texts, "text": hidden}), NOW)
+    assert rows.select(["raw", "text"]).to_pydict() == {"raw": [b"\xff", b"a"], "text": [None, "a"]}
+
+
+def test_table_with_keys_and_invalid_text_writes_no_row(env: Env) -> None:
+    def table(last: bytes) -> pa.Table:
+        return pa.table({"id": range(8), "text": unchecked_text([b"ok"] * 7 + [last])})
+
+    topic = env.topic(schema={"id": int, "text": str}, partitions=3, key_column="id")
+    env.write_table(topic, table(b"ok"))
+    with pytest.raises(SchemaMismatch):
+        env.default_producer.produce_batch(topic, table(b"\xff"))
+    env.default_producer.flush(TIMEOUT)
+    assert read(env, topic, ["id"]).num_rows == 8
+
+
 @pytest.mark.parametrize("rows", [32, 50_000])
 @pytest.mark.parametrize("form", [dict, pa.table])
 def test_caller_can_change_its_arrays_after_the_call(env: Env, rows: int, form: Callable[..., Any]) -> None:

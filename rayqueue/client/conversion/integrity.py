@@ -1,10 +1,10 @@
-"""Checks that the Arrow data of a caller refers only to its own buffers.
+"""Checks that the Arrow data of a caller refers only to its own buffers, and that its text is UTF-8.
 
 Arrow's kernels follow offsets without checking them, and neither an IPC reader nor `Array.from_buffers` checks more
 than the first and the last one. A corrupt table could therefore crash the producer, or put other memory into the log.
 
-Arrow's full validation would cost too much for a large table. It reads every byte of text, which the leader does
-anyway. It also reads all values of a nested column for each slice of that column.
+Arrow's full validation would cost too much for a large table. It takes a step for each string, even if all text is
+ASCII. It also reads all values of a nested column for each slice of that column.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from rayqueue._internal.error_text import first_line
 from rayqueue.client.conversion.schema_cache import per_schema
 from rayqueue.errors import SchemaMismatch
 from rayqueue.format.schema.column_types import ColumnType, children_of, offset_width, stored_offsets
+from rayqueue.format.schema.schemas import leaf_types
 
 # Up to this size, one call of Arrow's full validation is faster than a check of each column in Python.
 _MAX_FULLY_VALIDATED_BYTES = 512 << 10
@@ -50,7 +51,7 @@ def check_table(table: pa.Table, stored_types: Mapping[str, ColumnType], topic: 
     suspects = nested if is_small else with_offsets
     try:
         table.validate(full=is_small)
-    except pa.ArrowException:  # The loop finds the column, and ignores values that are invalid but safe to read.
+    except pa.ArrowException:  # The loop finds the column. Later checks find values that are invalid but safe to read.
         suspects = list(range(len(schema)))
     for position in suspects:
         field = schema.field(position)
@@ -75,6 +76,54 @@ def _columns_to_check(schema: pa.Schema) -> tuple[list[int], list[int], list[str
     nested = [at for at, kind in kinds if not _is_flat(kind)]
     too_deep = [schema.field(at).name for at in nested if is_too_deep(kinds[at][1])]
     return nested, [at for at, kind in kinds if not _has_fixed_width(kind)], too_deep
+
+
+def check_text(rows: pa.RecordBatch, stored: pa.Schema, topic: str) -> None:
+    """Checks the strings of converted rows at every depth. Arrow does not check them when it reads or casts a table.
+
+    Args:
+        rows: Columns whose offsets are valid, and that have the types of `stored`.
+        stored: The schema of the rows in the log.
+        topic: The topic's name, for error messages.
+
+    Raises:
+        SchemaMismatch: A string is not UTF-8.
+    """
+    positions = _columns_with_text(stored)
+    if positions and size_of_rows(rows, _MAX_FULLY_VALIDATED_BYTES) <= _MAX_FULLY_VALIDATED_BYTES and is_valid(rows):
+        return
+    for position in positions:
+        if not _is_utf8(rows.column(position)):
+            name = stored.field(position).name
+            raise SchemaMismatch(
+                f"Column {name!r} of the table for topic {topic!r} has text that is not valid UTF-8. Read the data "
+                "with the encoding that it was written in, or store it in a binary column.",
+                field=name,
+            )
+
+
+def is_valid(data: pa.RecordBatch | pa.Array) -> bool:
+    """Returns whether the data passes Arrow's full validation."""
+    try:
+        data.validate(full=True)
+    except pa.ArrowException:
+        return False
+    return True
+
+
+@per_schema
+def _columns_with_text(schema: pa.Schema) -> list[int]:
+    return [at for at, kind in enumerate(schema.types) if {pa.string(), pa.large_string()} & set(leaf_types(kind))]
+
+
+def _is_utf8(array: pa.Array) -> bool:
+    """Returns whether all strings in an array of a storage type are UTF-8. It reads only the rows of a slice."""
+    if isinstance(array, (pa.StringArray, pa.LargeStringArray)):
+        offsets = stored_offsets(array)
+        content = np.frombuffer(array.buffers()[2] or b"", np.uint8)[offsets[0] : offsets[-1]]
+        is_ascii = content.max(initial=0) < 0x80
+        return bool(is_ascii) or is_valid(array)
+    return not array.type.num_fields or all(map(_is_utf8, children_of(array)))
 
 
 def is_too_deep(kind: pa.DataType) -> bool:

@@ -26,7 +26,7 @@ from rayqueue.client.conversion.dict_columns import is_pandas_column, named_inde
 from rayqueue.client.conversion.exact_arrays import ExactArrays
 from rayqueue.client.conversion.exports import comes_from, export_table
 from rayqueue.client.conversion.foreign_tensors import nested_as_numpy
-from rayqueue.client.conversion.integrity import check_table
+from rayqueue.client.conversion.integrity import check_table, check_text, is_valid
 from rayqueue.client.conversion.large_inputs import column_arrays
 from rayqueue.client.conversion.python_values import exact_array, plain_column
 from rayqueue.client.conversion.rejections import (
@@ -257,7 +257,7 @@ class TableConverter:
             return None
         (batch,) = batches
         if plan.not_copied:
-            if not _is_valid(batch.select(plan.not_copied)):
+            if not is_valid(batch.select(plan.not_copied)):
                 return None
             if any(batch.column(plan.positions[name]).null_count < batch.num_rows for name in plan.system):
                 return None  # A row has a key or headers.
@@ -297,7 +297,7 @@ class TableConverter:
         added = {at: self._column(plan, table, name, is_partial, allow_pickle) for at, name in others.items()}
         added[len(schema.declared)] = timestamps
         if not plan.system:
-            return _assemble(kept, added, schema, 0, has_timestamps=position is not None)
+            return _assemble(kept, added, schema, 0, self._topic, has_timestamps=position is not None)
 
         system = {name: self._column(plan, table, name, True, allow_pickle) for name in plan.system}
         keys, tombstones = system.get(names.key), system.get(names.tombstone)
@@ -311,7 +311,7 @@ class TableConverter:
             [system[names.rescued_value], system[names.rescued_error]] if names.rescued_error in system else None,
         )
         added.update(enumerate(optional, start=len(schema.declared) + 1))
-        converted = _assemble(kept, added, schema, attributes, has_timestamps=position is not None)
+        converted = _assemble(kept, added, schema, attributes, self._topic, has_timestamps=position is not None)
         if is_partial or (schema.key_column and attributes & HAS_KEYS):
             schema.check_rows(converted.rows)
         return converted
@@ -710,14 +710,6 @@ class TableConverter:
             ) from error
 
 
-def _is_valid(batch: pa.RecordBatch) -> bool:
-    try:
-        batch.validate(full=True)
-    except pa.ArrowException:
-        return False
-    return True
-
-
 def _kept_columns(plan: _Plan, table: pa.Table) -> pa.RecordBatch | None:
     """Returns the plan's kept columns as one batch, or None if each column of the table needs its own step."""
     if len(plan.kept) <= len(plan.others):
@@ -732,7 +724,12 @@ def _kept_columns(plan: _Plan, table: pa.Table) -> pa.RecordBatch | None:
 
 
 def _assemble(
-    kept: pa.RecordBatch | None, added: dict[int, pa.Array], schema: LogSchema, attributes: int, has_timestamps: bool
+    kept: pa.RecordBatch | None,
+    added: dict[int, pa.Array],
+    schema: LogSchema,
+    attributes: int,
+    topic: str,
+    has_timestamps: bool,
 ) -> ConvertedTable:
     """Builds a stored batch. `added` has the columns that `kept` lacks, by their positions in ascending order."""
     stored = schema.stored(attributes)
@@ -742,6 +739,7 @@ def _assemble(
         batch = kept
         for position, array in added.items():
             batch = batch.add_column(position, "", array)
+    check_text(batch, stored, topic)
     max_size = max(_MAX_COPIED_BYTES, len(stored) * _MIN_SHARED_COLUMN_BYTES)
     if (message := copier_of(schema, attributes).snapshot(batch, max_size)) is not None:
         return ConvertedTable(message, schema, attributes, batch.num_rows, message.size, has_timestamps)

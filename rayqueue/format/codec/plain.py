@@ -518,7 +518,8 @@ class TableCopier:
         """Works like `snapshot` for a batch that may be corrupt.
 
         With a timestamp, the batch lacks the last column of the schema, which gets that value in each row. The result
-        is also None for a corrupt batch, and without the extension. The caller then checks and converts the batch.
+        is also None for a corrupt batch, for text that is not UTF-8, and without the extension. The caller then checks
+        and converts the batch.
         """
         return None
 

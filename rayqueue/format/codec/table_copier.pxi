@@ -6,11 +6,13 @@
 # A batch is hostile input, and its memory can change at any time. The interface has no sizes of buffers, so those come
 # from pyarrow. `check_exported` compares them with the length of each array, and `copy_offsets` with each offset.
 #
-# Uses memory.pxi: Bounds, Buffer, Input, MIN_BYTES_WITHOUT_GIL, append, bit_at, fail_invalid, fail_too_large,
+# Uses memory.pxi: Bounds, Buffer, Input, MIN_BYTES_WITHOUT_GIL, Span, append, bit_at, fail_invalid, fail_too_large,
 #   load_int64, load_offset, store_int64, wrapping_add
+# Uses utf8.pxi: is_utf8
 # Uses arrow_writer.pxi: BodyWriter, NODES_AT, metadata_size, place_buffer, start_body, write_fixed_metadata
 # Uses arrow_reader.pxi: Column, MAX_NODE_LENGTH, Message, open_column, open_message
-# Uses fields.pxi: Field, FieldTable, KIND_BOOLEAN, KIND_LIST, KIND_NULL, KIND_STRUCT, has_values, value_bits
+# Uses fields.pxi: Field, FieldTable, KIND_BOOLEAN, KIND_LIST, KIND_NULL, KIND_STRING, KIND_STRUCT, has_values,
+#   value_bits
 
 # The interface's `ArrowArray`.
 cdef struct ExportedArray:
@@ -318,6 +320,23 @@ cdef void place_children(BodyWriter* writer, CopiedColumn* columns, const Field*
         place_children(writer, columns, field)
 
 
+cdef bint has_valid_text(const CopiedColumn* columns, const Field* field) noexcept nogil:
+    """Returns whether the copied strings of a field and of its children are UTF-8."""
+    cdef const CopiedColumn* column = &columns[field.node]
+    cdef int64_t index, start
+    if field.kind == KIND_STRING and column.end:
+        if not is_utf8(Span(column.values, column.end)):
+            return False
+        for index in range(column.length):  # No string may start in the middle of a character.
+            start = load_offset(column.offsets, field.offset_width, index)
+            if 0 <= start < column.end and column.values[start] & 0xC0 == 0x80:
+                return False
+    for index in range(field.child_count):
+        if not has_valid_text(columns, &field.children[index]):
+            return False
+    return True
+
+
 @cython.final
 cdef class CopySource:
     """Keeps the memory of a record batch or a message whose buffers are large enough for its rows."""
@@ -580,38 +599,41 @@ cdef class CompiledTableCopier:
         return source
 
     def snapshot(self, batch, int64_t max_size):
-        return self._snapshot(batch, max_size, None)
+        return self._snapshot(batch, max_size, None, False)
 
     def snapshot_unchecked(self, batch, int64_t max_size, timestamp):
         try:
             batch.validate()
-            return self._snapshot(batch, max_size, timestamp)
+            return self._snapshot(batch, max_size, timestamp, True)
         except (pyarrow.ArrowException, InvalidRecord):
             return None
 
-    cdef object _snapshot(self, batch, int64_t max_size, timestamp):
+    cdef object _snapshot(self, batch, int64_t max_size, timestamp, bint checks_text):
         if batch.num_rows > max_size // 8:  # Each row has a timestamp.
             return None
         cdef CopySource source = CopySource(self.table)
         source.open_batch(batch, self.table.fields[0].child_count - (timestamp is not None))
         if timestamp is not None:
             source.add_timestamps(timestamp)
-        return self._copy(source, max_size)
+        return self._copy(source, max_size, checks_text)
 
     def snapshot_values(self, list buffers, int64_t rows, int64_t max_size, int64_t timestamp):
         if rows > max_size // 8:
             return None
         cdef CopySource source = CopySource(self.table)
         source.open_values(buffers, rows, timestamp)
-        return self._copy(source, max_size)
+        return self._copy(source, max_size, False)
 
-    cdef object _copy(self, CopySource source, int64_t max_size):
+    cdef object _copy(self, CopySource source, int64_t max_size, bint checks_text):
         cdef CopyOperation operation = CopyOperation(self)
         operation.select(source, 0, None)
         try:
-            return operation.finish(max_size).get(0)
+            if not operation.finish(max_size):
+                return None
         except RecordTooLarge:
             return None
+        cdef CopiedMessage message = operation.messages[0]
+        return None if checks_text and not has_valid_text(message.columns, self.table.fields) else message.data
 
     def distribute(self, table, assignment):
         cdef CopyOperation operation = CopyOperation(self)
