@@ -8,6 +8,7 @@ import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
+from datetime import datetime
 from itertools import pairwise
 from random import Random
 from typing import Any
@@ -19,6 +20,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings, strategies as st
 
 import rayqueue.aio
+from rayqueue.client.conversion.dict_columns import as_columns
 from rayqueue.client.conversion.table_converter import TableConverter
 from rayqueue.client.producer.batches import TopicBatch
 from rayqueue.client.producer.topic import ProducerTopic
@@ -30,6 +32,7 @@ from tests.support.env import TIMEOUT, Env
 from tests.support.generated_values import assert_same_values, generate_table
 from tests.support.schemas import typed_schema
 from tests.support.seeds import seeded_random
+from tests.support.tensors import Tensor
 
 needs_extension = pytest.mark.skipif(codec.NAME != "compiled", reason="Only the extension encodes typed rows.")
 
@@ -390,6 +393,49 @@ def test_arrays_with_the_types_of_the_topic_follow_the_rules_of_other_arrays(see
         assert left.to_string(window=99) == right.to_string(window=99)
 
 
+NUMBER_TYPES = [pa.bool_(), pa.uint8(), pa.int32(), pa.int64(), pa.uint64(), pa.float16(), pa.float32(), pa.float64()]
+DTYPES = ["?", "u1", "i2", "i4", ">i4", "i8", "u8", "f2", "f4", "f8", ">f8", "O"]
+NUMBERS = [0, 1, -1, 0.1, 300, 2**24 + 1, 2**53 + 1, 2**63, 1e300, math.inf, math.nan]
+OBJECTS = [None, 1, 1.5, math.nan, True, "ü", "\ud800", b"\xff", np.float32(2), NOW, datetime(2026, 1, 1), [1]]
+OTHER_TYPES = [pa.string(), pa.binary(), pa.timestamp("us", "UTC"), pa.date32(), pa.decimal128(9, 2), pa.null()]
+
+
+def generate_column(random: Random, rows: int) -> tuple[pa.DataType, Any]:
+    """Returns a type and values that may fit it. None stands for an omitted column."""
+    item = random.choice(NUMBER_TYPES)
+    kind, shape = random.choice(
+        [(item, ())] * 3
+        + [(pa.list_(item), (3,)), (pa.large_list(item), (2,)), (pa.list_(item, 3), (3,))]
+        + [(pa.fixed_shape_tensor(item, [2, 3]), (2, 3)), (random.choice(OTHER_TYPES), ())]
+    )
+    if (form := random.choice(["array"] * 4 + ["list", "omitted"])) != "array":
+        return kind, random.choices(random.sample(OBJECTS, 2), k=rows) if form == "list" else None
+    shape = shape if random.random() < 0.9 else random.choice([(), (0,), (6,), (3, 2)])
+    numbers = np.array(random.choices([0, 1, random.choice(NUMBERS)], k=rows * math.prod(shape)))
+    with np.errstate(all="ignore"):
+        return kind, numbers.astype(random.choice(DTYPES)).reshape(rows, *shape)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(4))
+def test_dict_that_differs_from_the_types_of_the_topic_follows_the_rules_of_other_dicts(seed: int) -> None:
+    random = seeded_random(seed)
+    copied = 0
+    for _ in range(500):
+        rows = random.choice([1, 3])
+        kind, values = generate_column(random, rows)
+        fields = [pa.field("x", kind, nullable=kind == pa.null() or random.random() < 0.6), pa.field("id", pa.int64())]
+        converter = TableConverter(typed_schema(pa.schema(fields)), "t")
+        data = {"id": np.arange(rows)} | ({} if values is None else {"x": values})
+        if (copy := converter.copy_arrays(data, NOW)) is not None:
+            copied += 1
+            general = converter.convert(OrderedDict(as_columns(data)), NOW)
+            copy.rows.validate(full=True)
+            assert copy.rows.schema.equals(general.schema, check_metadata=True)
+            assert repr(copy.rows.to_pylist()) == repr(general.to_pylist()), (kind, values)
+    assert copied > 100
+
+
 @pytest.mark.parametrize(
     ("name", "column"),
     [
@@ -503,6 +549,58 @@ def test_arrays_with_the_types_of_the_topic_need_no_arrow_array(env: Env) -> Non
     arrays = {"id": np.arange(32), "reward": np.ones(32), "embedding": np.ones((32, 8), np.float32)}
     producer.produce_batch(topic, arrays)
     assert count_calls(lambda: producer.produce_batch(topic, arrays)) < 85
+
+
+@needs_extension
+@pytest.mark.parametrize(
+    ("kind", "values"),
+    [
+        (pa.float32(), np.full(16, 0.1)),
+        (pa.int64(), np.ones(16, np.int32)),
+        (pa.list_(pa.float32()), np.ones((16, 4), np.float32)),
+        (pa.int64(), list(range(16))),
+        (pa.string(), ["text"] * 16),
+        (pa.string(), None),
+    ],
+    ids=["float64", "int32", "matrix", "list", "strings", "omitted"],
+)
+def test_usual_difference_in_a_dict_of_arrays_needs_no_arrow_table(env: Env, kind: pa.DataType, values: Any) -> None:
+    topic = env.topic(schema={"id": int, "x": kind})
+    producer = env.producer(linger_ms=60_000)
+    arrays = {"id": np.arange(16)} | ({} if values is None else {"x": values})
+    producer.produce_batch(topic, arrays)
+    assert count_calls(lambda: producer.produce_batch(topic, arrays)) < 140
+
+
+@pytest.mark.parametrize(("rows", "reward"), [(16, math.nan), (2000, 1.0)], ids=["declined column", "long list"])
+def test_list_is_not_converted_for_a_dict_that_needs_a_table(rows: int, reward: float) -> None:
+    converter = TableConverter(typed_schema(pa.schema({"day": pa.date32(), "reward": pa.float64()})), "t")
+    data = {"day": [datetime(2026, 1, 1)] * rows, "reward": np.full(rows, reward)}
+    assert converter.copy_arrays(data, NOW) is None
+    assert count_calls(lambda: converter.copy_arrays(data, NOW)) < 40
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("dtype", [np.float32, np.float64])
+def test_arrays_for_the_tensor_type_of_ray_need_no_arrow_table(dtype: type) -> None:
+    from ray.data.extensions import ArrowTensorTypeV2
+
+    converter = TableConverter(typed_schema(pa.schema({"x": ArrowTensorTypeV2((2, 3), pa.float32())})), "t")
+    arrays = {"x": np.arange(24).astype(dtype).reshape(4, 3, 2).transpose(0, 2, 1)}
+    copy = converter.copy_arrays(arrays, NOW)
+    assert copy is not None and copy.rows == converter.convert(OrderedDict(arrays), NOW)
+    assert converter.copy_arrays({"x": np.ones((4, 3, 2), dtype)}, NOW) is None
+
+
+@needs_extension
+@pytest.mark.parametrize("kind", [pa.list_(pa.float32()), pa.fixed_shape_tensor(pa.float32(), [4])], ids=str)
+def test_list_of_rows_with_foreign_tensors_takes_the_path_of_produce(env: Env, kind: pa.DataType) -> None:
+    name = env.topic(schema={"x": kind, "id": int})
+    env.default_producer.produce_batch(name, [])
+    topic = env.default_producer._core.topics[name]
+    data = [{"x": Tensor(np.full(4, id / 10)), "id": Tensor(np.array(id))} for id in range(3)]
+    encoded = topic.encode_rows(data, None)
+    assert encoded is not None and encoded.rows.select(["x", "id"]) == topic.convert_table(data).select(["x", "id"])
 
 
 @needs_extension

@@ -22,6 +22,16 @@ def test_every_stored_type_is_copied(codec):
     check_table_copier(codec, stored_rows(table)[1], seeded_random(0))
 
 
+def test_arrow_arrays_and_buffers_of_values_become_one_message(codec):
+    texts, lists = pa.array(["skipped", "a", None, "ü"])[1:], pa.array([[1], None, [2, 3]])
+    expected = pa.record_batch({"text": texts, "number": [0, 1, 2], "list": lists, "time": [7, 7, 7]})
+    copier = codec.table_copier(expected.schema)
+    message = copier.snapshot_values([texts, np.arange(3), lists], 3, 2**20, 7)
+    assert pa.ipc.read_record_batch(message, expected.schema) == expected
+    with pytest.raises(InvalidRecord):
+        copier.snapshot_values([texts, np.arange(3), lists[1:]], 3, 2**20, 7)
+
+
 def test_buffers_of_values_become_columns(codec):
     columns = {
         "flag": pa.array([True, False, True]),

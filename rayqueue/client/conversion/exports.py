@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sized
 from contextlib import ExitStack
+from functools import lru_cache
 from typing import Any
 
 import pyarrow as pa
@@ -24,11 +25,16 @@ _CHANGED_DUCKDB_TYPE = re.compile(r"\b(TIME WITH TIME ZONE|BIT|UHUGEINT|BIGNUM|V
 
 def is_frame(data: Any) -> bool:
     """Returns whether the data is a DataFrame in memory. A length is no proof, because a DuckDB query also has one."""
-    return isinstance(data, Sized) and any(kind.__name__ == "DataFrame" for kind in type(data).__mro__)
+    return _is_frame_class(type(data))  # type: ignore[arg-type]
+
+
+@lru_cache(maxsize=256)
+def _is_frame_class(kind: type) -> bool:
+    return issubclass(kind, Sized) and any(base.__name__ == "DataFrame" for base in kind.__mro__)
 
 
 def is_pandas(data: Any) -> bool:
-    return hasattr(data, "iloc") and is_frame(data)
+    return is_frame(data) and hasattr(type(data), "iloc")
 
 
 def is_exported_frame(data: Any) -> bool:
@@ -39,7 +45,12 @@ def is_exported_frame(data: Any) -> bool:
 
 def comes_from(data: Any, package: str) -> bool:
     """Returns whether a package defines the class of an object or one of its bases. It does not import the package."""
-    return any(kind.__module__.partition(".")[0].lstrip("_") == package for kind in type(data).__mro__)
+    return package in _packages_of(type(data))  # type: ignore[arg-type]
+
+
+@lru_cache(maxsize=256)
+def _packages_of(kind: type) -> frozenset[str]:
+    return frozenset(base.__module__.partition(".")[0].lstrip("_") for base in kind.__mro__)
 
 
 def export_table(data: Any) -> pa.Table:

@@ -5,6 +5,7 @@ A writer applies `as_numpy` to a value before it examines the value's type. The 
 
 from __future__ import annotations
 
+import re
 from functools import lru_cache
 from typing import Any
 
@@ -17,7 +18,7 @@ from rayqueue.client.conversion.rejections import UnfitValue
 # DLPack's device types for the CPU's memory, and for the parts of it that CUDA and ROCm have pinned.
 _HOST_DEVICES = (1, 3, 11)
 # NumPy lacks these types of PyTorch. A float32 represents each of their values exactly.
-_NARROW_FLOATS = ("bfloat16", "float8")
+_NARROW_FLOATS = re.compile("bfloat16|float8")
 _NUMBER_TYPES = frozenset({int, float})
 
 
@@ -42,7 +43,9 @@ def as_numpy(value: Any) -> Any:
     if not is_tensor(value):
         return value
     try:
-        array = _to_array(value) if value.__dlpack_device__()[0] in _HOST_DEVICES else None
+        # PyTorch's attribute takes a fraction of the time of its method for DLPack.
+        is_on_host = getattr(value, "is_cpu", False) is True or value.__dlpack_device__()[0] in _HOST_DEVICES
+        array = _to_array(value) if is_on_host else None
     except Exception as error:  # Each library has its own errors, for example for a sparse tensor.
         reason = f"NumPy cannot read the tensor: {first_line(error).rstrip('.')}"
         raise UnfitValue(reason, "Pass a dense tensor on the CPU.") from error
@@ -54,7 +57,7 @@ def as_numpy(value: Any) -> Any:
 def _to_array(tensor: Any) -> np.ndarray[Any, Any]:
     if getattr(tensor, "requires_grad", False):
         tensor = tensor.detach()
-    is_narrow_float = any(name in str(getattr(tensor, "dtype", "")) for name in _NARROW_FLOATS)
+    is_narrow_float = _NARROW_FLOATS.search(str(getattr(tensor, "dtype", "")))
     if is_narrow_float and hasattr(tensor, "float"):
         tensor = tensor.float()
     return np.asarray(tensor) if hasattr(tensor, "__array__") else np.from_dlpack(tensor)

@@ -18,6 +18,7 @@ from rayqueue._internal.class_fields import CLASS_KINDS
 from rayqueue._internal.clock import wall_ms
 from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.conversion.casts import check_values
+from rayqueue.client.conversion.foreign_tensors import as_numpy
 from rayqueue.client.conversion.python_values import (
     MAX_SMALL_BYTES,
     Encoded,
@@ -238,7 +239,7 @@ def to_columns(schema: LogSchema, rows: Sequence[Mapping[str, Any]]) -> list[pa.
 def _create_writer(schema: LogSchema) -> RowWriter | None:
     def with_converters(field: FieldLayout, column: ColumnType) -> FieldLayout:
         children = tuple(map(with_converters, field.children, column.children))
-        field = replace(field, converters=converters_for(column), dtype=number_dtype(column))
+        field = replace(field, converters=converters_for(column), as_numpy=as_numpy, dtype=number_dtype(column))
         return replace(field, null_size=size_of_null(column), children=children)
 
     columns = schema.declared

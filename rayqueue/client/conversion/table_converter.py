@@ -275,7 +275,7 @@ class TableConverter:
         return ConvertedTable(message, schema, 0, batch.num_rows, message.size, has_timestamps)
 
     def copy_arrays(self, data: Any, now_ms: int) -> ConvertedTable | None:
-        """Works like `copy_unchanged` for a dict of NumPy arrays that have the dtypes and shapes of the columns."""
+        """Works like `copy_unchanged` for the usual dicts of NumPy arrays and lists. See `exact_arrays`."""
         schema = self.schema
         if type(data) is not dict or not schema.typed:
             return None

@@ -47,7 +47,8 @@ def items_from_numpy(array: npt.NDArray[Any], kind: pa.DataType) -> pa.Array | N
         return None
     letter = "f" if types.is_floating(kind) else "i" if types.is_signed_integer(kind) else "u"
     dtype = np.dtype(f"{letter}{kind.byte_width}")
-    if array.dtype == dtype:
+    is_widened = source == letter and array.itemsize <= dtype.itemsize and source != "f"
+    if array.dtype == dtype or is_widened:
         return copy_items(array, kind, dtype)
     if array.size and not (source == letter == "f"):
         if letter == "f":
@@ -131,12 +132,12 @@ def join_tensors(items: pa.Array, shapes: Int64Array, column: ColumnType) -> pa.
                 "of the type ray.data.extensions.ArrowVariableShapedTensorType"
             )
         items, shapes = _transpose(items, shapes, tuple(map(tensor.axes.index, range(tensor.ndim))))
-        return _uniform_lists(items, len(shapes), math.prod(tensor.value_shape), storage)
+        return uniform_lists(items, len(shapes), math.prod(tensor.value_shape), storage)
     data_field, shape_field = storage
     size_type = shape_field.type.value_type
     sizes = copy_items(shapes, size_type, np.dtype(f"i{size_type.byte_width}"))
     data = _lists(items, shapes.prod(axis=1), data_field.type)
-    children = [data, _uniform_lists(sizes, len(shapes), tensor.ndim, shape_field.type)]
+    children = [data, uniform_lists(sizes, len(shapes), tensor.ndim, shape_field.type)]
     kind = pa.struct([data_field.with_type(data.type), shape_field])
     return pa.Array.from_buffers(kind, len(shapes), [None], children=children)
 
@@ -161,10 +162,11 @@ def _join_row(items: pa.Array, count: int, shape: list[int], kind: pa.DataType) 
         raise ValueError("the values have more dimensions than the column")
     if len(shape) > 1:
         items = _join_row(items, count * shape[0], shape[1:], kind.value_type)
-    return _uniform_lists(items, count, shape[0], kind)
+    return uniform_lists(items, count, shape[0], kind)
 
 
-def _uniform_lists(items: pa.Array, count: int, length: int, kind: pa.DataType) -> pa.Array:
+def uniform_lists(items: pa.Array, count: int, length: int, kind: pa.DataType) -> pa.Array:
+    """Returns `count` lists of the type `kind` that each have `length` items. The items keep their type."""
     if pa.types.is_fixed_size_list(kind):
         if count and length != kind.list_size:
             raise ValueError(f"expected {kind.list_size} items, not {length}")
@@ -177,7 +179,7 @@ def _uniform_lists(items: pa.Array, count: int, length: int, kind: pa.DataType) 
 def _lists(items: pa.Array, lengths: Int64Array, kind: pa.DataType) -> pa.Array:
     if pa.types.is_fixed_size_list(kind):
         wrong = lengths[lengths != kind.list_size]
-        return _uniform_lists(items, len(lengths), int(wrong[0]) if len(wrong) else kind.list_size, kind)
+        return uniform_lists(items, len(lengths), int(wrong[0]) if len(wrong) else kind.list_size, kind)
     offsets = np.zeros(len(lengths) + 1, _offset_dtype(items, kind))
     np.cumsum(lengths, out=offsets[1:])
     return _from_offsets(items, len(lengths), offsets, kind)

@@ -524,10 +524,11 @@ class TableCopier:
         return None
 
     def snapshot_values(self, buffers: list[Any], rows: int, max_size: int, timestamp: int) -> pa.Buffer | None:
-        """Works like `snapshot` for columns without nulls, which have numbers, booleans or fixed-size lists of those.
+        """Works like `snapshot` for separate columns.
 
         Args:
-            buffers: For each column but the last, a contiguous buffer with its values as Arrow stores them.
+            buffers: For each column but the last, a valid Arrow array of its type. For numbers, booleans or fixed-size
+                lists of those without nulls, it can also be a contiguous buffer with the values as Arrow stores them.
             rows: The number of rows.
             max_size: The largest size of the result, in bytes.
             timestamp: The value of the last column in each row.
@@ -536,6 +537,11 @@ class TableCopier:
             return None
         columns = []
         for kind, data in zip(self._schema.types, [*buffers, np.full(rows, timestamp, np.int64)], strict=True):
+            if isinstance(data, pa.Array):
+                if len(data) < rows:
+                    raise InvalidRecord("A column of the table is too short.")
+                columns.append(data[:rows])
+                continue
             is_list = isinstance(kind, pa.FixedSizeListType)
             item, length = (kind.value_type, rows * kind.list_size) if is_list else (kind, rows)
             values = pa.py_buffer(data)

@@ -80,7 +80,7 @@ cdef class EncodedRow:
             return 0
         # The converter of a container could consume an iterator, which `RowValidator` may still have to read.
         if not has_values(field):
-            decline()
+            return 0 if field.kind == KIND_LIST and self.put_foreign_tensor(field, value) else decline()
         converted = self.writer.table.layout_of(field).converters[type(value)](value)
         if converted is None:  # The producer finds a missing key by the None in the caller's row.
             return decline() if field == self.writer.table.key_column else self.put_value(field, None)
@@ -275,6 +275,11 @@ cdef class EncodedRow:
             return False
         converted = layout.converters[ndarray](array)
         return type(converted) is ndarray and converted.dtype == wanted and self.put_vector(field, converted)
+
+    cdef bint put_foreign_tensor(self, const Field* field, object value) except -1:
+        """Works like `put_array` for a tensor of a library such as PyTorch."""
+        array = self.writer.table.layout_of(field).as_numpy(value)
+        return array is not value and type(array) is ndarray and self.put_array(field, array)
 
     cdef bint put_narrowed(self, const Field* field, object vector) except -1:
         """Adds a flat NumPy array of float64 to a list of float32."""

@@ -338,17 +338,27 @@ cdef bint has_valid_text(const CopiedColumn* columns, const Field* field) noexce
 
 
 @cython.final
+cdef class ExportedColumn:
+    """Keeps the memory of an array that Arrow has exported."""
+
+    cdef ExportedArray array
+
+    def __dealloc__(self):
+        if self.array.release != NULL:
+            self.array.release(&self.array)
+
+
+@cython.final
 cdef class CopySource:
     """Keeps the memory of a record batch or a message whose buffers are large enough for its rows."""
 
     cdef FieldTable table
-    cdef ExportedArray exported
     cdef const ExportedArray* root
     cdef int64_t* offset_limits
     # These have an entry for each field of `table`. They describe the columns that Arrow has not exported.
     cdef MessageArray* arrays
     cdef const ExportedArray** children
-    cdef list memory  # The objects that have the values of `arrays`.
+    cdef list memory  # The objects that have the values of all arrays.
 
     def __cinit__(self, FieldTable table not None):
         self.table = table
@@ -360,8 +370,6 @@ cdef class CopySource:
             raise MemoryError
 
     def __dealloc__(self):
-        if self.exported.release != NULL:
-            self.exported.release(&self.exported)
         free(self.offset_limits)
         free(self.arrays)
         free(self.children)
@@ -371,22 +379,30 @@ cdef class CopySource:
         cdef Field row = self.table.fields[0]
         row.child_count = column_count
         rows = pyarrow.RecordBatch.to_struct_array(batch)
-        rows._export_to_c(<size_t>&self.exported)  # `__arrow_c_array__` would also export the schema.
-        self.root = &self.exported
-        return check_exported(&row, self.root, 0, iter(rows.buffers()), self.offset_limits)
+        self.root = self._export(&row, rows, 0)
+        return 0
+
+    cdef const ExportedArray* _export(self, const Field* field, array, int64_t min_length) except NULL:
+        """Exports the Arrow array for a field, and checks the sizes of its buffers."""
+        cdef ExportedColumn column = ExportedColumn()
+        self.memory.append(column)
+        array._export_to_c(<size_t>&column.array)  # `__arrow_c_array__` would also export the schema.
+        check_exported(field, &column.array, min_length, iter(array.buffers()), self.offset_limits)
+        return &column.array
 
     cdef int add_timestamps(self, int64_t timestamp) except -1:
         """Adds the last column to an exported batch that lacks it."""
+        cdef const ExportedArray* batch = self.root
         cdef int position
-        self._describe_timestamps(self.exported.offset + self.exported.length, timestamp)
-        for position in range(self.exported.child_count):
-            self.children[1 + position] = self.exported.children[position]
-        self.root = &self._describe(self.table.fields, self.exported.length).array
-        self.arrays[0].array.offset = self.exported.offset
+        self._describe_timestamps(batch.offset + batch.length, timestamp)
+        for position in range(batch.child_count):
+            self.children[1 + position] = batch.children[position]
+        self.root = &self._describe(self.table.fields, batch.length).array
+        self.arrays[0].array.offset = batch.offset
         return 0
 
     cdef int open_values(self, list buffers, int64_t rows, int64_t timestamp) except -1:
-        """Describes columns without nulls and offsets. Each one has a buffer, apart from the last one."""
+        """Describes all columns but the last. Each is an Arrow array, or a buffer of values without nulls."""
         cdef const Field* row = self.table.fields
         cdef const Field* field
         cdef int128 length
@@ -395,6 +411,9 @@ cdef class CopySource:
         if len(buffers) != row.child_count - 1 or rows < 0:
             raise ValueError("The table has another schema than the copier.")
         for position in range(row.child_count - 1):
+            if isinstance(buffers[position], pyarrow.Array):
+                self.children[1 + position] = self._export(&row.children[position], buffers[position], rows)
+                continue
             field, length, values = &row.children[position], rows, Input(buffers[position])
             self.memory.append(values)
             if field.kind == KIND_LIST and not field.offset_width:

@@ -203,6 +203,7 @@ class FieldLayout(msgspec.Struct, frozen=True, kw_only=True):
         shape: The shape of the NumPy arrays that are the Python values of a tensor, or None for another list.
         dtype: The dtype of those arrays. For a `RowWriter`, every list of numbers has one.
         converters: The field's `python_values.Converters`, which a `RowWriter` calls for a value of an unusual class.
+        as_numpy: `foreign_tensors.as_numpy`, which a `RowWriter` calls for such a value of a list.
         list_size: The number of items that each list must have, or -1 if it can have any number.
         null_size: The bytes that a null counts towards the limit for nulls in JSON, or towards the size of a row.
         children: The fields of a struct, the item of a list, or the entries of a map.
@@ -224,6 +225,7 @@ class FieldLayout(msgspec.Struct, frozen=True, kw_only=True):
     shape: tuple[int, ...] | None = None
     dtype: object = None
     converters: object = None
+    as_numpy: object = None
     list_size: int = -1
     null_size: int = 0
     children: tuple[FieldLayout, ...] = ()
