@@ -196,6 +196,33 @@ def test_corrupt_table_that_follows_a_valid_one_is_rejected(env: Env, rows: int)
     assert not len(env.default_producer)
 
 
+@pytest.mark.parametrize("position", [0, 4, 6])
+@pytest.mark.parametrize(
+    "row",
+    [{"id": "text"}, {"id": None}, {}, {"id": 1, "unknown": 1}, {"id": 1, "items": [1, 2, 3, 0.5]}, "text"],
+    ids=str,
+)
+def test_error_for_a_list_names_the_rejected_row(row: Any, position: int) -> None:
+    schema = pa.schema([pa.field("id", pa.int64(), nullable=False), pa.field("items", pa.list_(pa.int8()))])
+    data = [row if at in (position, 6) else {"id": at, "items": [1]} for at in range(7)]
+    with pytest.raises(SchemaMismatch, match=f"row {position},"):
+        TableConverter(typed_schema(schema), "t").convert(data, NOW)
+
+
+def test_error_for_columns_of_different_lengths_names_the_topic_and_the_columns() -> None:
+    converter = TableConverter(typed_schema(pa.schema({"a": pa.int64(), "b": pa.int64()})), "steps")
+    with pytest.raises(SchemaMismatch, match=r"'steps'.*'a'.* 3 .*'b'.* 2"):
+        converter.convert({"a": np.arange(3), "b": np.arange(2)}, NOW)
+
+
+@pytest.mark.parametrize("shape", [(), (2,), (2, 0), (2, 5), (2, 3, 2), (2, 2, 3, 1)], ids=str)
+@pytest.mark.parametrize("kind", [pa.fixed_shape_tensor(pa.float64(), [2, 3]), pa.list_(pa.float64(), 6)], ids=str)
+def test_error_for_a_wrong_shape_has_no_advice_about_ray_data(kind: pa.DataType, shape: tuple[int, ...]) -> None:
+    with pytest.raises(SchemaMismatch) as caught:
+        TableConverter(typed_schema(pa.schema({"x": kind})), "t").convert({"x": np.ones(shape)}, NOW)
+    assert caught.value.field == "x" and "batch_format" not in str(caught.value)
+
+
 TEXT_CONTAINERS: dict[str, Callable[[pa.Array], pa.Array]] = {
     "string": lambda texts: texts,
     "large string": lambda texts: texts.cast(pa.large_string()),

@@ -53,6 +53,7 @@ from rayqueue.client.conversion.rejections import (
     RejectedValue,
     TimeInWrongUnit,
     UnfitValue,
+    at_position,
     inside_field,
 )
 from rayqueue.client.conversion.tensors import (
@@ -62,6 +63,7 @@ from rayqueue.client.conversion.tensors import (
     join_lists,
     join_tensors,
     list_levels,
+    wrong_shape,
 )
 from rayqueue.format.json.json_columns import is_json
 from rayqueue.format.schema.column_types import UUID, ColumnType, format_type, is_list, is_text_or_bytes, numpy_dtype
@@ -134,9 +136,10 @@ def exact_array(values: Sequence[Any], kind: pa.DataType | ColumnType) -> pa.Arr
     # The conversion does not track its position, so that valid values cost less. A search finds the innermost value.
     if len(values) > 1:
         exact_array(values[: len(values) // 2], column)
-        exact_array(values[len(values) // 2 :], column)
+        with at_position(len(values) // 2):
+            exact_array(values[len(values) // 2 :], column)
     for name, child, items in nested_values(values[0], column):
-        with inside_field(name):
+        with inside_field(name), at_position(0, is_nested=True):
             exact_array(items, child)
     try:
         converter_for(column)(values[0])  # Its reason is clearer than that of Arrow.
@@ -691,7 +694,7 @@ def _to_tensor(column: ColumnType, are_plain_numbers: Callable[[Any], bool], val
     # With the dtype `object`, NumPy does not round the numbers of a list to a common type.
     array = np.array(nested_as_numpy(value), object) if isinstance(value, (list, tuple)) else np.asarray(value)
     if array.ndim != tensor.ndim:
-        raise ValueError(f"expected {tensor.ndim} dimensions, not {array.ndim}")
+        raise wrong_shape(f"expected {tensor.ndim} dimensions, not {array.ndim}")
     items = items_from_numpy(array, tensor.item_type)
     if tensor.dtype.kind == "U":
         if (array.astype(tensor.dtype) != array.astype(object)).any():

@@ -54,6 +54,7 @@ class RejectedValue(ValueError):
 
     Attributes:
         path: The names of the fields that contain the value, from the outside. `inside_field` adds them.
+        position: The position of the outermost value among those that `exact_array` has received.
     """
 
     def __init__(self, value: Any, column: ColumnType, cause: Exception) -> None:
@@ -68,6 +69,7 @@ class RejectedValue(ValueError):
             kind = kind[:_MAX_TYPE_CHARACTERS] + "..."
         super().__init__(f"has the type {kind} and cannot store {_abbreviator.repr(value)} ({reason}). {remedy}")
         self.path: list[str] = []
+        self.position = 0
 
 
 @contextmanager
@@ -82,19 +84,40 @@ def inside_field(name: str) -> Iterator[None]:
 
 
 @contextmanager
-def explaining_rejections(column: str, topic: str) -> Iterator[None]:
-    """Turns the errors of a column's conversion into `SchemaMismatch`."""
+def at_position(position: int, is_nested: bool = False) -> Iterator[None]:
+    """Corrects the position of a `RejectedValue` for values that start at a position, or are inside the value there."""
+    try:
+        yield
+    except RejectedValue as error:
+        error.position = position if is_nested else position + error.position
+        raise
+
+
+def name_row(error: SchemaMismatch, row: int) -> SchemaMismatch:
+    """Adds the position of the rejected row to the message of an error, and returns the error."""
+    error.args = (f"{error} (The error is in row {row}, counted from 0.)",)
+    return error
+
+
+@contextmanager
+def explaining_rejections(column: str, topic: str, names_row: bool = False) -> Iterator[None]:
+    """Turns the errors of a column's conversion into `SchemaMismatch`.
+
+    Pass `names_row` only if each call of `exact_array` in the block receives the whole column.
+    """
     try:
         yield
     except RejectedValue as error:
         path = ".".join([column, *error.path])
-        raise SchemaMismatch(f"Column {path!r} of topic {topic!r} {error}", field=path) from error.__cause__
+        mismatch = SchemaMismatch(f"Column {path!r} of topic {topic!r} {error}", field=path)
+        raise name_row(mismatch, error.position) if names_row else mismatch from error.__cause__
     except CONVERSION_ERRORS as error:
         reason = first_line(error).rstrip(".")
+        remedy = "Convert the column to the topic's type. If Ray Data has changed it, pass batch_format='pyarrow'."
+        if isinstance(error, UnfitValue):
+            remedy = error.remedy
         raise SchemaMismatch(
-            f"Cannot convert column {column!r} for topic {topic!r} ({reason}). Convert the column to the topic's type. "
-            "In Ray Data, batch_format='pyarrow' keeps the types.",
-            field=column,
+            f"Cannot convert column {column!r} for topic {topic!r} ({reason}). {remedy}", field=column
         ) from error
 
 

@@ -33,12 +33,15 @@ from rayqueue.client.conversion.rejections import (
     ADD_COLUMN,
     CONVERSION_ERRORS,
     TimeInWrongUnit,
+    UnfitValue,
     explaining_conflicts,
     explaining_rejections,
+    name_row,
 )
 from rayqueue.client.conversion.serialization import Serializer, check_timestamp, timestamp_ms
+from rayqueue.client.conversion.tensors import wrong_shape
 from rayqueue.client.conversion.time_zones import UNKNOWN_ORIGIN, TimeOrigin
-from rayqueue.errors import SchemaMismatch, SerializationError
+from rayqueue.errors import RayQueueError, SchemaMismatch, SerializationError
 from rayqueue.format.batch_header import HAS_KEYS, OPTIONAL_COLUMNS
 from rayqueue.format.codec import RecordBuffer, table_copier
 from rayqueue.format.codec.plain import TableCopier
@@ -235,7 +238,14 @@ class TableConverter:
             self._check_has_key_column(plan.positions)
         if plan.zoned and not isinstance(data, (list, tuple)):
             self._check_zones(plan, table, origin, self._numpy_columns(data))
-        return self._apply(plan, table, now_ms, allow_pickle)
+        try:
+            return self._apply(plan, table, now_ms, allow_pickle)
+        except SchemaMismatch as error:
+            if isinstance(data, (list, tuple)) and not error.has_wrong_columns:
+                row = _find_rejected_row(table, error, lambda part: self._apply(plan, part, now_ms, allow_pickle))
+                if row is not None:
+                    name_row(error, row)
+            raise
 
     def copy_unchanged(
         self, table: pa.Table | pa.RecordBatch, key_column: str | None, now_ms: int
@@ -514,7 +524,7 @@ class TableConverter:
                 continue
             kind = self._types.get(current)
             column = self._with_current_fields(current, column)
-            with explaining_rejections(name, self._topic):
+            with explaining_rejections(name, self._topic, names_row=True):
                 is_timestamp = name == self._timestamp_column
                 arrays.append(convert(_with_local_zone(column), None) if is_timestamp else convert(column, kind))
             if kind is not None and kind.has_pickles:  # The field marks the values as already pickled.
@@ -523,7 +533,12 @@ class TableConverter:
             else:
                 fields.append(pa.field(name, arrays[-1].type))
         if len(set(map(len, arrays))) > 1:
-            raise SchemaMismatch(f"The columns differ in length: {dict(zip(names, map(len, arrays), strict=True))}.")
+            other = next(at for at, array in enumerate(arrays) if len(array) != len(arrays[0]))
+            raise SchemaMismatch(
+                f"The columns for topic {self._topic!r} differ in length: {names[0]!r} has {len(arrays[0])} rows, and "
+                f"{names[other]!r} has {len(arrays[other])}. Pass one value for each row in every column, with None "
+                "for a missing one."
+            )
         return pa.Table.from_arrays(arrays, schema=pa.schema(fields))
 
     def _from_pandas(self, frame: Any, key_column: str | None, origin: TimeOrigin) -> pa.Table:
@@ -559,19 +574,25 @@ class TableConverter:
             )
         names: dict[str, None] = {}
         rows = [unpack_instance(row) for row in rows]
-        for row in rows:
+        for position, row in enumerate(rows):
             if not isinstance(row, Mapping):
-                raise _wrong_columns(
+                error = _wrong_columns(
                     f"The list for produce_batch() must contain dicts or event instances, not {type(row).__name__}. "
                     "Use produce() for a single record."
                 )
+                raise name_row(error, position)
             names.update(dict.fromkeys(row))
         names = {name: None for name in names if name == key_column or not self._is_unnamed_index(str(name))}
         # A table without columns has no rows, and an untyped topic requires the column `value`.
         required = self.schema.stored().field(0 if self.schema.typed else "value")
         if not names or (not self.schema.typed and names.keys() <= {*self._fields, key_column}):
             names.setdefault(required.name)
-        self._check_given_names(names, key_column)
+        try:
+            self._check_given_names(names, key_column)
+        except SchemaMismatch as error:
+            unknown = min(self._unknown_names(names, key_column))
+            name_row(error, next(at for at, row in enumerate(rows) if unknown in map(str, row)))
+            raise
         columns: list[_Column] = []
         for name in names:
             values = [row.get(name) for row in rows]
@@ -640,13 +661,16 @@ class TableConverter:
             source, positions, unchanged, order, required, others, system, zoned, copied, not_copied, is_in_order
         )
 
-    def _check_given_names(self, names: Iterable[Any], key_column: str | None) -> None:
+    def _check_given_names(self, names: Collection[Any], key_column: str | None) -> None:
         """Rejects unknown names before any column is built. Rows that each have their own key would fill a square."""
+        if unknown := self._unknown_names(names, key_column):
+            self._check_names(unknown | (self._fields.keys() & {self._current_name(str(name)) for name in names}))
+
+    def _unknown_names(self, names: Collection[Any], key_column: str | None) -> set[str]:
         current = {name for given in names if (name := self._current_name(str(given))) is not None}
         # `_plan` decides about the other names, because it may depend on their types.
         unknown = current.difference(self._fields, self.schema.names.computed, [key_column])
-        if unknown := {name for name in unknown if not name.startswith(_UNNAMED_INDEX_PREFIX)}:
-            self._check_names(unknown | (current & self._fields.keys()))
+        return {name for name in unknown if not name.startswith(_UNNAMED_INDEX_PREFIX)}
 
     def _check_names(self, columns: Collection[str]) -> None:
         """Rejects a column that the topic does not have, and a table without values for an untyped topic."""
@@ -708,6 +732,23 @@ class TableConverter:
                 "To store the column "
                 "unchanged, create a topic whose schema includes it."
             ) from error
+
+
+def _find_rejected_row(table: pa.Table, error: SchemaMismatch, convert: Callable[[pa.Table], object]) -> int | None:
+    """Returns the first row that alone causes the error of the whole table, or None. It halves the table to find it."""
+
+    def has_error(start: int, end: int) -> bool:
+        try:
+            convert(table[start:end])
+        except RayQueueError as found:
+            return found.args == error.args
+        return False
+
+    start, end = 0, table.num_rows
+    while end - start > 1:
+        middle = (start + end) // 2
+        start, end = (start, middle) if has_error(start, middle) else (middle, end)
+    return start if has_error(start, end) else None
 
 
 def _kept_columns(plan: _Plan, table: pa.Table) -> pa.RecordBatch | None:
@@ -863,7 +904,9 @@ def _from_pandas_array(array: Any, column: ColumnType | None) -> pa.Array:
 
 def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Array:
     if array.ndim == 0:
-        raise ValueError("the array has no dimensions")
+        raise UnfitValue(
+            "the array has no dimensions", "Pass one value for each row, or use produce() for a single record."
+        )
     if array.dtype == np.object_:
         return _from_list(array.tolist(), column)
     tensor = None if column is None else column.tensor
@@ -883,7 +926,7 @@ def _from_numpy(array: np.ndarray[Any, Any], column: ColumnType | None) -> pa.Ar
         values = pa.array(native)
     for length in reversed(array.shape[1:]):
         if length == 0:
-            raise ValueError(f"the shape {array.shape} has an empty dimension")
+            raise wrong_shape(f"the shape {array.shape} has an empty dimension")
         values = pa.FixedSizeListArray.from_arrays(values, length)
     return values
 

@@ -13,9 +13,15 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from rayqueue.client.conversion.rejections import UnfitValue
 from rayqueue.format.schema.column_types import ColumnType, Int64Array, Tensor, is_list, list_lengths, with_fields
 
 _MAX_LIST_OFFSET = 2**31 - 1
+
+
+def wrong_shape(reason: str) -> UnfitValue:
+    """Returns the error for an array whose shape does not fit its column."""
+    return UnfitValue(reason, "Give each row the shape of the column. The first dimension of a batch counts its rows.")
 
 
 def list_levels(column: ColumnType) -> list[ColumnType]:
@@ -105,7 +111,7 @@ def split_lists(array: pa.Array, ndim: int, empty_shape: tuple[int, ...] | None)
             lengths = list_lengths(array)
             shapes[has_lists, level] = lengths[(np.cumsum(counts) - counts)[has_lists]]
             if (lengths != np.repeat(shapes[:, level], counts)).any():
-                raise ValueError("the nested lists of a row differ in length")
+                raise wrong_shape("the nested lists of a row differ in length")
         array = array.flatten()
         counts = counts * shapes[:, level]
         if array.null_count:
@@ -123,13 +129,14 @@ def join_tensors(items: pa.Array, shapes: Int64Array, column: ColumnType) -> pa.
     storage = column.storage
     assert tensor is not None
     if shapes.shape[1] != tensor.ndim:
-        raise ValueError(f"expected {tensor.ndim} dimensions, not {shapes.shape[1]}")
+        raise wrong_shape(f"expected {tensor.ndim} dimensions, not {shapes.shape[1]}")
     if tensor.value_shape is not None:
         if (differs := shapes != tensor.value_shape).any():
             wrong = shapes[differs.any(axis=1)][0]
-            raise ValueError(
-                f"expected the shape {tensor.value_shape}, not {tuple(wrong.tolist())}; varying shapes need a column "
-                "of the type ray.data.extensions.ArrowVariableShapedTensorType"
+            raise UnfitValue(
+                f"expected the shape {tensor.value_shape}, not {tuple(wrong.tolist())}",
+                "Give each row the shape of the column. For shapes that vary, use a column of the type "
+                "ray.data.extensions.ArrowVariableShapedTensorType.",
             )
         items, shapes = _transpose(items, shapes, tuple(map(tensor.axes.index, range(tensor.ndim))))
         return uniform_lists(items, len(shapes), math.prod(tensor.value_shape), storage)
@@ -149,7 +156,7 @@ def join_lists(items: pa.Array, shapes: Int64Array, kind: pa.DataType) -> pa.Arr
         ValueError: The type has too few levels, or a dimension differs from the size of a fixed-size list.
     """
     if not is_list(kind):
-        raise ValueError("the values have more dimensions than the column")
+        raise wrong_shape("the values have more dimensions than the column")
     if len(shapes) == 1:  # A single row needs no array of lengths, which would have an entry for each pixel.
         return _join_row(items, 1, shapes[0].tolist(), kind)
     if shapes.shape[1] > 1:
@@ -159,7 +166,7 @@ def join_lists(items: pa.Array, shapes: Int64Array, kind: pa.DataType) -> pa.Arr
 
 def _join_row(items: pa.Array, count: int, shape: list[int], kind: pa.DataType) -> pa.Array:
     if not is_list(kind):
-        raise ValueError("the values have more dimensions than the column")
+        raise wrong_shape("the values have more dimensions than the column")
     if len(shape) > 1:
         items = _join_row(items, count * shape[0], shape[1:], kind.value_type)
     return uniform_lists(items, count, shape[0], kind)
@@ -169,7 +176,7 @@ def uniform_lists(items: pa.Array, count: int, length: int, kind: pa.DataType) -
     """Returns `count` lists of the type `kind` that each have `length` items. The items keep their type."""
     if pa.types.is_fixed_size_list(kind):
         if count and length != kind.list_size:
-            raise ValueError(f"expected {kind.list_size} items, not {length}")
+            raise wrong_shape(f"expected {kind.list_size} items, not {length}")
         return _from_offsets(items, count, None, kind)
     offsets: npt.NDArray[Any] = np.arange(count + 1, dtype=_offset_dtype(items, kind))
     offsets *= length

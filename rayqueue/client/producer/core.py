@@ -724,7 +724,10 @@ def _convert_parts(topic: ProducerTopic, data: Any, key_column: str | None) -> l
     except _REJECTIONS as error:
         if tables:
             first_row = sum(table.count for table in tables)
-            error.args = (f"{error} (The error is in the part of the data that starts at row {first_row}.)",)
+            error.args = (
+                f"{error} (The error is in the part of the data that starts at row {first_row}. "
+                "Other row numbers count from there.)",
+            )
         raise
     except pa.ArrowException as error:
         raise SchemaMismatch(
