@@ -357,9 +357,7 @@ class Producer(BaseProducer[BlockingDriver]):
         The producer converts each value to its column's type without changing it, or rejects the table. The page
         "Values and types" of the reference has the rules.
 
-        You can modify the data as soon as the call returns, including a NumPy array that an Arrow column wraps. Only
-        large string and binary columns are not copied. If you have built one with `Array.from_buffers`, leave its
-        buffers unchanged until the future is done.
+        You can modify the data as soon as the call returns, including a NumPy array that an Arrow column wraps.
 
         A table can have any size, and all of its rows are validated before the first one is sent. If it fits into
         `buffer.memory` and into 256 MiB, it is accepted as a whole or not at all. A larger one is accepted in parts,

@@ -846,8 +846,8 @@ def _may_have_valid_part(
         return not queue.rejects_every_record(batch, error)
     if isinstance(error, SchemaMismatch) and queue.topic.is_outdated(batch.schema_version):
         return bool(others) or queue.can_convert_some_record(batch)
-    # Only the leader checks the text of a table. Any other error of the schema applies to every single record of a
-    # slice, which would then fail one at a time.
+    # Only the leader validates all values of a table. Any other error of the schema applies to every single record of
+    # a slice, which would then fail one at a time.
     return bool(others or first.batch.tables)
 
 
