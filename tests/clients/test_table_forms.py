@@ -648,6 +648,18 @@ def test_short_list_with_keys_is_partitioned_like_a_table_without_becoming_one(
         assert values[:count] == values[count:]
 
 
+@needs_extension
+@pytest.mark.parametrize("names", [["value"], ["value", "key"]])
+def test_untyped_table_of_bytes_needs_no_conversion(env: Env, names: list[str]) -> None:
+    topic, producer = env.topic(), env.producer(linger_ms=60_000)
+    table = pa.table({name: [name.encode(), None] for name in names})
+    producer.produce_batch(topic, table)
+    assert count_calls(lambda: producer.produce_batch(topic, table)) < 70
+    producer.flush(TIMEOUT)
+    expected = {"key": [None] * 4} | {name: [name.encode(), None] * 2 for name in names}
+    assert read(env, topic, ["key", "value"]).select(["key", "value"]).to_pydict() == expected
+
+
 def test_small_tables_with_keys_are_partitioned_together(env: Env, monkeypatch: pytest.MonkeyPatch) -> None:
     copiers = []
 

@@ -274,6 +274,10 @@ class TableConverter:
         schema, copier = self.schema, self._copier
         has_timestamps = self._timestamp_column in plan.positions
         own = batch if plan.is_in_order else batch.select(plan.copied)
+        if plan.others and batch.num_rows > _MAX_CACHED_ROWS:
+            return None
+        for position, name in plan.others.items():  # An untyped table usually omits its keys and headers.
+            own = own.add_column(position, name, _cached_nulls(batch.num_rows, name))
         message = copier.snapshot_unchecked(own, _MAX_COPIED_BYTES, None if has_timestamps else now_ms)
         if message is None:
             return None  # The table is large or corrupt.
@@ -650,9 +654,9 @@ class TableConverter:
         zoned = [name for name in positions if name not in unchanged and time_zones.has_zone(self._types[name].storage)]
         order = list(kept.values())
         names = self.schema.names
-        needs_no_conversion = not others and unchanged == positions.keys() and system <= {names.key, names.headers}
+        needs_no_conversion = unchanged == positions.keys() and system <= {names.key, names.headers}
         copied, not_copied = [], []
-        if self.schema.typed and needs_no_conversion:
+        if needs_no_conversion and not (self.schema.typed and others):
             copied = [positions[name] for name in (*declared, self._timestamp_column) if name in positions]
             not_copied = sorted({*range(len(schema))}.difference(copied))
         source = schema, key_column

@@ -21,7 +21,7 @@ from rayqueue.stage.worker.runs import Call
 from rayqueue.stage.worker.state_machine import Lookahead, WorkerStateMachine
 
 # Only a short call gains. After a long one that holds the GIL, the threads of a commit need the pause for their turn.
-MAX_CALL_S = 0.005
+MAX_CALL_S = 0.012
 
 
 class CallSeries:
