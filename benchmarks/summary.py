@@ -56,7 +56,6 @@ COMMON_ROWS = [
     Row("Read single events as dicts", {"events_10_dicts": ""}),
     Row("Latency of one event", {ROW_LATENCIES[10].key: ""}),
     Row("Disk space for two million events", {"history_disk": ""}),
-    Row("Write tables of 100 rows", {"tables_100_rate": ""}),
     Row("Write tables of 250 KB", {"batches_in_rf1": ""}),
     Row("Read events with Ray Data", {"events_10_ray_data": ""}),
     Row("{} JSON with Kafka's own client", {"kafka_events_in": "Write", "kafka_events_out": "Read"}),
@@ -75,7 +74,6 @@ SECTIONS = {
     ],
     "Tables": [
         Row("Write, {}", {"batches_in_rf1": "1 replica", "batches_in_rf3": "3 replicas"}),
-        Row("Write, 100 rows in each", {"tables_100_rate": ""}),
         Row("Write by key, {}", _KEYED_RATES),
         Row("Read", {"batches_out_streamed": ""}),
         Row("Read with Ray Data", {"ray_data_read": ""}),

@@ -138,13 +138,7 @@ WORKLOADS: list[Workload] = [
 ]
 
 DEFAULT_WORKLOADS: list[Workload] = [
-    # The targets of the present release
-    tables.SMALL,
-    tables.LARGE,
-    tables.AGAINST_KAFKA,
-    tables.STAGE,
-    queues.RECEIVE_BATCH,
-    # The other rows of the README and of the table of the worst variants
+    # The rows of the README and of the table of the worst variants
     idle.WORKLOAD,
     single_events.NARROW,
     single_events.WIDE,
@@ -164,6 +158,7 @@ DEFAULT_WORKLOADS: list[Workload] = [
     share_groups.WORKLOAD,
     queues.THROUGHPUT,
     # The other comparisons that a user makes first
+    queues.RECEIVE_BATCH,
     records.PRODUCE,
     records.CONSUME,
     latency.RF1_1K,
