@@ -89,7 +89,7 @@ $(BIN)/python:
 CONSTRAINED := PIP_CONSTRAINT=$(CONSTRAINTS) PIP_BUILD_CONSTRAINT=$(CONSTRAINTS)
 UNCONSTRAINED_INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check $(PIP_OPTIONS)
 PIP_INSTALL := $(CONSTRAINED) $(UNCONSTRAINED_INSTALL)
-PROJECT_SOURCES := $(CONSTRAINTS) pyproject.toml setup.py $(wildcard $(addprefix rayqueue/format/codec/*.,pyx pxi h))
+PROJECT_SOURCES := $(CONSTRAINTS) pyproject.toml setup.py $(wildcard $(addprefix rayqueue/common/format/codec/*.,pyx pxi h))
 
 # Installs the requirements of the base package and of an extra. Installing the project with that extra would compile
 # the extension again.
@@ -123,7 +123,7 @@ extension: | $(DEMO)
 	$(call install_project,compiled)
 
 HAS_EXTENSION := import glob, sys, sysconfig; \
-  sys.exit(not glob.glob("rayqueue/format/codec/_compiled" + sysconfig.get_config_var("EXT_SUFFIX")))
+  sys.exit(not glob.glob("rayqueue/common/format/codec/_compiled" + sysconfig.get_config_var("EXT_SUFFIX")))
 report_extension = $(BIN)/python -c '$(HAS_EXTENSION)' || printf '%s\n' >&2 "" \
   "The optional extension could not be built. rayqueue works without it, but takes much more CPU time for Kafka" \
   "clients and small records. The extension needs a C++23 compiler and Python's headers:" \
@@ -215,9 +215,10 @@ ASYNCIO_TESTS := admin connections consumer consumer_concurrency consumer_faults
   groups network_faults pandas producer producer_reports topic_changes
 ASYNCIO_TESTS += batch_jobs large_inputs schema_evolution transactions typed_records
 ASYNCIO_SOAK_TESTS := compaction coordinators corruption disk_faults quarantine reassignment replication retention
-ASYNCIO_PROPERTY_TEST := tests/clients/test_table_forms.py::test_every_form_stores_the_same_values_in_the_same_order
+ASYNCIO_PROPERTY_TEST := tests/client/test_table_forms.py::test_every_form_stores_the_same_values_in_the_same_order
+acceptance_tests = $(or $(shell find tests -path "*/acceptance/test_$(1).py"),$(error There is no test_$(1).py))
 test-asyncio: $(DEV)
-	$(PYTEST) -n $(JOBS) -m "not soak" --clients asyncio $(ASYNCIO_TESTS:%=tests/*/acceptance/test_%.py) \
+	$(PYTEST) -n $(JOBS) -m "not soak" --clients asyncio $(foreach name,$(ASYNCIO_TESTS),$(call acceptance_tests,$(name))) \
 	  $(ASYNCIO_PROPERTY_TEST) $(ARGS)
 
 # These tests are skipped without root. They run one at a time, because each of them starts several Ray nodes.
@@ -225,7 +226,7 @@ test-multihost: $(DEV)
 	$(BIN)/python -m pytest $(JUNIT) -m multihost tests/multihost $(ARGS)
 
 test-as-root: test-multihost
-	$(BIN)/python -m pytest $(JUNIT) -m soak tests/deployment/test_small_disks.py
+	$(BIN)/python -m pytest $(JUNIT) -m soak tests/actors/test_small_disks.py
 
 # ARGS="-k aws" selects a file. The first run builds the machines' image in ~/.cache/rayqueue-launcher.
 test-launcher: $(DEV)
@@ -236,8 +237,9 @@ compat: $(COMPAT)
 	$(BIN)/python -m pytest $(JUNIT) -m compat --verbose --timeout 900 tests/compat $(ARGS)
 
 # pyproject.toml lists the packages that are measured.
-COVERAGE_TESTS := $(addprefix tests/,backup controller groups queues raft replication simulation tiering transactions wire)
-COVERAGE_TESTS += tests/kafka/test_share_groups.py tests/kafka/test_transactions.py tests/registry/test_tiering.py
+COVERAGE_TESTS := $(addprefix tests/server/,backup controller groups network raft replication tiering transactions)
+COVERAGE_TESTS += tests/client/queue tests/simulation
+COVERAGE_TESTS += tests/server/kafka/test_share_groups.py tests/server/kafka/test_transactions.py tests/server/schema_registry/test_tiering.py
 coverage: $(DEV)
 	$(BIN)/coverage run --data-file build/coverage -m pytest $(JUNIT) --quiet -m "not soak" --timeout 600 $(COVERAGE_TESTS) $(ARGS)
 	$(BIN)/coverage report --data-file build/coverage
@@ -277,7 +279,7 @@ chaos: $(DEV)
 	$(BIN)/python -m tests.chaos $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS),--seconds $$(($(MINUTES) * 60))) $(ARGS)
 
 chaos-restore: $(DEV)
-	$(BIN)/python -m tests.backup.chaos.restores $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
+	$(BIN)/python -m tests.server.backup.chaos.restores $(SEED) $(if $(ROUNDS),--rounds $(ROUNDS)) $(ARGS)
 
 chaos-check: $(DEV)
 	$(BIN)/python -m pytest $(JUNIT) -m soak tests/chaos $(ARGS)
@@ -317,4 +319,4 @@ clean:
 	find . -name .venv -prune -o \( -name __pycache__ -o -name '*.egg-info' \) -type d -prune -exec rm -rf {} +
 
 distclean: clean
-	rm -rf $(VENV) rayqueue/format/codec/_compiled.{cpp,*.so}
+	rm -rf $(VENV) rayqueue/common/format/codec/_compiled.{cpp,*.so}

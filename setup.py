@@ -12,7 +12,7 @@ from pathlib import Path
 from setuptools import Extension, setup
 from setuptools.command.editable_wheel import editable_wheel
 
-CODEC = Path("rayqueue/format/codec")
+CODEC = Path("rayqueue/common/format/codec")
 SOURCE = CODEC / "_compiled.pyx"
 INCLUDED = sorted(path for pattern in ("*.pxi", "*.h") for path in CODEC.glob(pattern))
 CHOICE = os.environ.get("RAYQUEUE_CODEC")
@@ -36,7 +36,7 @@ class EditableWheel(editable_wheel):
 
 
 extension = Extension(
-    "rayqueue.format.codec._compiled",
+    "rayqueue.common.format.codec._compiled",
     sources=[str(SOURCE)],
     depends=list(map(str, INCLUDED)),
     include_dirs=[str(CODEC)],

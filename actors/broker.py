@@ -19,35 +19,40 @@ from typing import TYPE_CHECKING, Any
 
 from rayqueue.actors.runtime.actor import BrokerActor
 from rayqueue.actors.runtime.supervisor import Supervised, Supervisor
-from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
-from rayqueue.metadata.records import Record
-from rayqueue.metadata.responses import describe_cluster
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol import controller as rpc
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.groups import (
+from rayqueue.common.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.common.metadata.records import Record
+from rayqueue.common.metadata.responses import describe_cluster
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol import controller as rpc
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.groups import (
     FIND_GROUP_COORDINATOR,
     FindGroupCoordinatorRequest,
     GroupCoordinatorAddress,
 )
-from rayqueue.protocol.health import DESCRIBE_HEALTH, ClusterReport, ProcessReport
-from rayqueue.protocol.metrics import DiskMetrics, ProcessMetrics
-from rayqueue.protocol.tiering import MissingUpload
-from rayqueue.server.address_book import AddressBook
-from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, METADATA_WAIT_S, ClusterService, describe_or_create
-from rayqueue.server.data_files import UNUSED_FILE, BrokerIdentity, read_json, remove_file, write_json
-from rayqueue.server.health_poller import HealthService
+from rayqueue.common.protocol.health import DESCRIBE_HEALTH, ClusterReport, ProcessReport
+from rayqueue.common.protocol.metrics import DiskMetrics, ProcessMetrics
+from rayqueue.common.protocol.tiering import MissingUpload
+from rayqueue.errors import BrokerNotAvailable, ClusterMismatch
+from rayqueue.server.cluster.address_book import AddressBook
+from rayqueue.server.cluster.cluster_service import (
+    COORDINATOR_TIMEOUT_S,
+    METADATA_WAIT_S,
+    ClusterService,
+    describe_or_create,
+)
+from rayqueue.server.cluster.health_poller import HealthService
+from rayqueue.server.cluster.options import BrokerOptions
+from rayqueue.server.cluster.tunnels import TunnelService
 from rayqueue.server.kafka.handlers import serve_kafka_clients
 from rayqueue.server.kafka.server import KafkaServer
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.native import NativeSession
-from rayqueue.server.options import BrokerOptions
 from rayqueue.server.schema_registry.reader import RegistryReader
+from rayqueue.server.storage.data_files import UNUSED_FILE, BrokerIdentity, read_json, remove_file, write_json
 from rayqueue.server.storage.quarantine import QUARANTINE_SUFFIX
 from rayqueue.server.tiering.manager import RemoteLogManager
 from rayqueue.server.tiering.shutdown import ShutdownUploader
-from rayqueue.server.tunnels import TunnelService
 
 if TYPE_CHECKING:
     from rayqueue.server.schema_registry.rest import RestApi

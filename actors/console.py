@@ -13,15 +13,15 @@ from typing import Any
 from aiohttp import web
 
 from rayqueue.actors.runtime.actor import BrokerActor
+from rayqueue.common.metadata.records import CONSOLE, Record
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.network.tls import TlsContexts
+from rayqueue.common.protocol.controller import REGISTER_CONSOLE, RegisterConsole
 from rayqueue.console.app import create_app
 from rayqueue.console.connection import MAX_URL_BYTES, HttpConnections
 from rayqueue.console.context import ConsoleContext
-from rayqueue.metadata.records import CONSOLE, Record
-from rayqueue.metadata.state import ClusterState
-from rayqueue.net.tls import TlsContexts
-from rayqueue.protocol.controller import REGISTER_CONSOLE, RegisterConsole
+from rayqueue.server.cluster.options import BrokerOptions, console_url
 from rayqueue.server.network.server import Server
-from rayqueue.server.options import BrokerOptions, console_url
 
 log = logging.getLogger(__name__)
 

@@ -23,14 +23,35 @@ from typing import Any, Protocol
 
 import pyarrow as pa
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.clock import boot_ms, wall_ms
-from rayqueue._internal.files import FileSystem, OsFiles
-from rayqueue._internal.validation import validate
 from rayqueue.actors.runtime.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor
 from rayqueue.actors.runtime.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.settings import Scope
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.settings import Scope
+from rayqueue.common.format.backup import BackupStore
+from rayqueue.common.format.schema.log_schema import LogSchema, evolve, reassigned_names
+from rayqueue.common.format.schema.schema_changes import FieldChange, SchemaDefinition
+from rayqueue.common.format.schema.schemas import (
+    deserialize_schema,
+    has_inferred_types,
+    parse_columns,
+    serialize_schema,
+)
+from rayqueue.common.metadata.records import BrokerRecord, ReplicaActorRecord, SettingsRecord
+from rayqueue.common.metadata.responses import describe_cluster
+from rayqueue.common.metadata.state import ClusterState, MetadataImage
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.network.addresses import format_addresses
+from rayqueue.common.network.connection import ClientConnection
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.network.tls import load_contexts
+from rayqueue.common.protocol import backlog, controller as rpc, registry, security, tiering
+from rayqueue.common.protocol.api import Api, Empty
+from rayqueue.common.protocol.backup import CREATE_BACKUP, CreateBackupRequest
+from rayqueue.common.protocol.health import BackupReport, ControllerReport, ProcessReport
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.clock import boot_ms, wall_ms
+from rayqueue.common.util.files import FileSystem, OsFiles
+from rayqueue.common.util.validation import validate
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
@@ -42,26 +63,23 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
-from rayqueue.format.backup import BackupStore
-from rayqueue.format.schema.log_schema import LogSchema, evolve, reassigned_names
-from rayqueue.format.schema.schema_changes import FieldChange, SchemaDefinition
-from rayqueue.format.schema.schemas import deserialize_schema, has_inferred_types, parse_columns, serialize_schema
-from rayqueue.metadata.records import BrokerRecord, ReplicaActorRecord, SettingsRecord
-from rayqueue.metadata.responses import describe_cluster
-from rayqueue.metadata.state import ClusterState, MetadataImage
-from rayqueue.metadata.voter import Voter
-from rayqueue.net.addresses import format_addresses
-from rayqueue.net.connection import ClientConnection
-from rayqueue.net.framing import Buffer
-from rayqueue.net.tls import load_contexts
-from rayqueue.protocol import backlog, controller as rpc, registry, security, tiering
-from rayqueue.protocol.api import Api, Empty
-from rayqueue.protocol.backup import CREATE_BACKUP, CreateBackupRequest
-from rayqueue.protocol.health import BackupReport, ControllerReport, ProcessReport
-from rayqueue.server.address_book import AddressBook
 from rayqueue.server.backup.manager import BackupManager
 from rayqueue.server.backup.ownership import CONCURRENT_DELETIONS, check_new_location
-from rayqueue.server.cluster_service import describe_or_create
+from rayqueue.server.cluster.address_book import AddressBook
+from rayqueue.server.cluster.cluster_service import describe_or_create
+from rayqueue.server.cluster.health_poller import broker_process
+from rayqueue.server.cluster.options import (
+    Address,
+    ClusterOverview,
+    CoordinatorOptions,
+    PlacementReport,
+    broker_name,
+    console_url,
+    coordinator_name,
+    group_coordinator_name,
+    replica_name,
+)
+from rayqueue.server.cluster.peers import PeerConnections
 from rayqueue.server.controller import node as effects
 from rayqueue.server.controller.backup import describe_missing_replicas
 from rayqueue.server.controller.controller import (
@@ -79,33 +97,21 @@ from rayqueue.server.controller.node import CoordinatorNode, KeepAlive
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS
 from rayqueue.server.controller.settings import BACKUP_URI
 from rayqueue.server.controller.topics import ControllerContext
-from rayqueue.server.data_files import (
+from rayqueue.server.network.native import NativeSession
+from rayqueue.server.quorum.empty_topics import is_known_to_be_empty
+from rayqueue.server.quorum.metadata_publisher import MetadataPublisher, PublishedLog
+from rayqueue.server.quorum.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
+from rayqueue.server.quorum.votes import leaving_votes, stacked_votes
+from rayqueue.server.raft import messages as raft
+from rayqueue.server.raft.raft import QuorumStatus, RaftConfig, RaftNode
+from rayqueue.server.raft.storage import RaftStorage
+from rayqueue.server.storage.data_files import (
     CLIENT_TOKEN_FILE,
     MEMBER_TOKEN_FILE,
     check_backup_location,
     misplaced_stores,
     save_token,
 )
-from rayqueue.server.empty_topics import is_known_to_be_empty
-from rayqueue.server.health_poller import broker_process
-from rayqueue.server.metadata_publisher import MetadataPublisher, PublishedLog
-from rayqueue.server.network.native import NativeSession
-from rayqueue.server.options import (
-    Address,
-    ClusterOverview,
-    CoordinatorOptions,
-    PlacementReport,
-    broker_name,
-    console_url,
-    coordinator_name,
-    group_coordinator_name,
-    replica_name,
-)
-from rayqueue.server.peers import PeerConnections
-from rayqueue.server.raft import messages as raft
-from rayqueue.server.raft.raft import QuorumStatus, RaftConfig, RaftNode
-from rayqueue.server.raft.storage import RaftStorage
-from rayqueue.server.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
 from rayqueue.server.tiering.iceberg_types import check_table_types
 from rayqueue.server.tiering.store_check import (
     CHECK_TIMEOUT_S,
@@ -114,7 +120,6 @@ from rayqueue.server.tiering.store_check import (
     check_topic_request,
     retriable_checks,
 )
-from rayqueue.server.votes import leaving_votes, stacked_votes
 
 log = logging.getLogger(__name__)
 

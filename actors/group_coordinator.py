@@ -14,10 +14,27 @@ from collections.abc import Awaitable
 from functools import partial
 from typing import Any
 
-from rayqueue._internal.clock import boot_ms, wall_ms
 from rayqueue.actors.runtime.actor import BrokerActor
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.common.metadata.records import PartitionRecord, Record, RemoveTopicRecord, TopicRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.protocol import groups as rpc, kafka_groups, share, transactions
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.backlog import CHECK_ROOM
+from rayqueue.common.protocol.controller import (
+    ALTER_GROUP_CONFIG,
+    REGISTER_GROUP_ACTOR,
+    AlterGroupConfigRequest,
+    RegisterGroupActor,
+)
+from rayqueue.common.protocol.health import ProcessReport
+from rayqueue.common.protocol.metrics import ProcessMetrics
+from rayqueue.common.protocol.stages import UPDATE_STAGE, UpdateStageRequest
+from rayqueue.common.protocol.tiering import PREPARE_SHUTDOWN, PrepareShutdownRequest, PrepareShutdownResponse
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.util.clock import boot_ms, wall_ms
 from rayqueue.errors import (
     BrokerNotAvailable,
     GroupCoordinatorNotAvailable,
@@ -26,26 +43,12 @@ from rayqueue.errors import (
     ProtocolError,
     RayQueueError,
 )
-from rayqueue.metadata.records import PartitionRecord, Record, RemoveTopicRecord, TopicRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.net.framing import Buffer
-from rayqueue.protocol import groups as rpc, kafka_groups, share, transactions
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.backlog import CHECK_ROOM
-from rayqueue.protocol.controller import (
-    ALTER_GROUP_CONFIG,
-    REGISTER_GROUP_ACTOR,
-    AlterGroupConfigRequest,
-    RegisterGroupActor,
-)
-from rayqueue.protocol.health import ProcessReport
-from rayqueue.protocol.metrics import ProcessMetrics
-from rayqueue.protocol.stages import UPDATE_STAGE, UpdateStageRequest
-from rayqueue.protocol.tiering import PREPARE_SHUTDOWN, PrepareShutdownRequest, PrepareShutdownResponse
-from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.server.backlog.holds import HoldManager
 from rayqueue.server.backlog.room_service import RoomService
-from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, call_and_catch_up
+from rayqueue.server.cluster.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, call_and_catch_up
+from rayqueue.server.cluster.options import BrokerOptions
+from rayqueue.server.cluster.peers import PeerConnections
+from rayqueue.server.cluster.shard_client import ShardClient
 from rayqueue.server.coordinator_runtime.log import max_write_bytes
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Shard
 from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, DeleteExpired, Request
@@ -55,9 +58,6 @@ from rayqueue.server.groups.coordinator import GroupCoordinatorShard
 from rayqueue.server.groups.shard_context import RETENTION_CHECK_INTERVAL_MS, GroupCoordinatorConfig, GroupMember
 from rayqueue.server.groups.share_group_manager import ConfirmExpiration, ExpireShareGroups, ShareHeartbeat
 from rayqueue.server.network.native import MAX_FORWARDED_WAIT_S, NativeSession
-from rayqueue.server.options import BrokerOptions
-from rayqueue.server.peers import PeerConnections
-from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.share.coordinator import ShareCoordinatorShard, TopicsDeleted
 from rayqueue.server.transactions.group_participant import GroupTransactions
 from rayqueue.server.transactions.hanging import HangingTransactionDetector

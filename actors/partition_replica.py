@@ -20,24 +20,26 @@ import msgspec
 import pyarrow as pa
 import pyarrow.compute  # The first cast of a column would import it on the event loop.
 
-from rayqueue._internal.file_locks import FileLock
-from rayqueue._internal.file_modes import open_private
-from rayqueue._internal.files import FileSystem, OsFiles, storage_errors
 from rayqueue.actors.runtime.actor import BrokerActor
-from rayqueue.config.names import SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.common.config.names import SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.common.metadata.records import Record
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.network.addresses import nonce_path
+from rayqueue.common.protocol.controller import DELETE_TOPICS, REGISTER_REPLICA_ACTOR, RegisterReplicaActor
+from rayqueue.common.protocol.features import JOURNAL_LEVEL
+from rayqueue.common.protocol.health import ProcessReport
+from rayqueue.common.protocol.metrics import JOURNAL_FILL, KEPT_QUARANTINES, ProcessMetrics
+from rayqueue.common.protocol.replica import DataDirectory
+from rayqueue.common.protocol.transactions import ABORT_HANGING, LIST_HANGING
+from rayqueue.common.util.file_locks import FileLock
+from rayqueue.common.util.file_modes import open_private
+from rayqueue.common.util.files import FileSystem, OsFiles, storage_errors
 from rayqueue.errors import BrokerNotAvailable, StorageError
-from rayqueue.metadata.records import Record
-from rayqueue.metadata.state import ClusterState
-from rayqueue.net.addresses import nonce_path
-from rayqueue.protocol.controller import DELETE_TOPICS, REGISTER_REPLICA_ACTOR, RegisterReplicaActor
-from rayqueue.protocol.features import JOURNAL_LEVEL
-from rayqueue.protocol.health import ProcessReport
-from rayqueue.protocol.metrics import JOURNAL_FILL, KEPT_QUARANTINES, ProcessMetrics
-from rayqueue.protocol.replica import DataDirectory
-from rayqueue.protocol.transactions import ABORT_HANGING, LIST_HANGING
 from rayqueue.server.backup.participant import BackupParticipant
-from rayqueue.server.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, catch_up_with_metadata
-from rayqueue.server.data_files import has_feature_level, read_json, remove_file, write_json
+from rayqueue.server.cluster.cluster_service import COORDINATOR_TIMEOUT_S, ClusterService, catch_up_with_metadata
+from rayqueue.server.cluster.options import BrokerOptions
+from rayqueue.server.cluster.peers import PeerConnections
+from rayqueue.server.cluster.shard_client import ShardClient
 from rayqueue.server.kafka.fast_produce import FastProduce
 from rayqueue.server.kafka.fetch import FetchApi
 from rayqueue.server.kafka.handlers import serve_kafka_clients
@@ -47,20 +49,18 @@ from rayqueue.server.kafka.produce import ProduceApi
 from rayqueue.server.kafka.producer_apis import ProducerApis
 from rayqueue.server.kafka.server import KafkaServer
 from rayqueue.server.kafka.share_fetch import ShareFetchApis
-from rayqueue.server.options import BrokerOptions
-from rayqueue.server.peers import PeerConnections
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.disk_usage import measure_disk_usage
 from rayqueue.server.replication.replica_manager import ReplicaManager, stored_logs
 from rayqueue.server.replication.upload_apis import UploadApis
-from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.share.active_partition import ShareServices
 from rayqueue.server.share.apis import ShareApis
 from rayqueue.server.share.dead_letters import DeadLetterWriter
 from rayqueue.server.share.manager import SharePartitionManager
 from rayqueue.server.share.monitor import ShareMonitor
 from rayqueue.server.share.reader import ShareReader
+from rayqueue.server.storage.data_files import has_feature_level, read_json, remove_file, write_json
 from rayqueue.server.transactions.hanging import HangingTransactionDetector
 from rayqueue.server.transactions.participants import LeaderTransactions
 from rayqueue.server.transactions.verifier import TransactionVerifier

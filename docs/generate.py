@@ -21,17 +21,17 @@ from types import ModuleType
 import click
 from api_reference import api_reference
 
-from rayqueue import protocol
 from rayqueue.cli.main import cli
 from rayqueue.cli.options import ConnectionOptions, connection_options
-from rayqueue.config import AdminConfig, BrokerConfig, ConsumerConfig, ProducerConfig, TopicConfig
-from rayqueue.config.clients import ShareConsumerConfig
-from rayqueue.config.group import GroupConfig
-from rayqueue.config.settings import INT32_MAX, INT64_MAX, Config, Scope, Setting
+from rayqueue.common import protocol
+from rayqueue.common.config import AdminConfig, BrokerConfig, ConsumerConfig, ProducerConfig, TopicConfig
+from rayqueue.common.config.clients import ShareConsumerConfig
+from rayqueue.common.config.group import GroupConfig
+from rayqueue.common.config.settings import INT32_MAX, INT64_MAX, Config, Scope, Setting
+from rayqueue.common.protocol.api import Api
+from rayqueue.common.protocol.kafka.apis import SUPPORTED
 from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES, Family
 from rayqueue.errors import ConfigError
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.kafka.apis import SUPPORTED
 
 DOCS = Path(__file__).parent
 END = "<!-- end of generated text -->"
@@ -179,7 +179,7 @@ def kafka_apis() -> str:
 def native_rpcs() -> str:
     """Returns the names and the keys of the RPCs that each module declares."""
     lines = []
-    for found in pkgutil.walk_packages(protocol.__path__, "rayqueue.protocol."):
+    for found in pkgutil.walk_packages(protocol.__path__, "rayqueue.common.protocol."):
         module = importlib.import_module(found.name)
         apis = _declared_rpcs(module)
         if not apis:

@@ -23,9 +23,9 @@ import os
 from typing import TYPE_CHECKING, Any
 
 from rayqueue import errors as errors, types  # noqa: F401
-from rayqueue._internal import forks  # noqa: F401
-from rayqueue._internal.log_text import escape_program_logs as _escape_program_logs
-from rayqueue._internal.version import __version__ as __version__
+from rayqueue.common.util import forks  # noqa: F401
+from rayqueue.common.util.log_text import escape_program_logs as _escape_program_logs
+from rayqueue.common.util.version import __version__ as __version__
 
 # Each name occurs in two places. A type checker reads these imports, in which `as` marks a name as public.
 if TYPE_CHECKING:
@@ -33,21 +33,21 @@ if TYPE_CHECKING:
     from rayqueue.admin import AdminClient as AdminClient, NewTopic as NewTopic
     from rayqueue.client.consumer.message import Message as Message
     from rayqueue.cluster import connect as connect, shutdown as shutdown, start as start, status as status
+    from rayqueue.common.health.stages import StageStatus as StageStatus
+    from rayqueue.common.security.acls import Acl as Acl
     from rayqueue.consumer import Consumer as Consumer, OffsetAndTimestamp as OffsetAndTimestamp
-    from rayqueue.data.datasets import read_topic as read_topic, write_topic as write_topic
-    from rayqueue.data.stream import stream_topic as stream_topic
-    from rayqueue.data.topic_range import TopicRange as TopicRange, topic_range as topic_range
-    from rayqueue.data.train import train_iterator as train_iterator
-    from rayqueue.data.writer import TopicWrite as TopicWrite, written_by as written_by
     from rayqueue.errors import ConfigError as ConfigError, RayQueueError as RayQueueError
-    from rayqueue.health.stages import StageStatus as StageStatus
-    from rayqueue.ingest.files_api import ingest_files as ingest_files
-    from rayqueue.ingest.kafka_api import ingest_kafka as ingest_kafka
+    from rayqueue.pipelines.datasets.api import read_topic as read_topic, write_topic as write_topic
+    from rayqueue.pipelines.datasets.stream import stream_topic as stream_topic
+    from rayqueue.pipelines.datasets.topic_range import TopicRange as TopicRange, topic_range as topic_range
+    from rayqueue.pipelines.datasets.train import train_iterator as train_iterator
+    from rayqueue.pipelines.datasets.writer import TopicWrite as TopicWrite, written_by as written_by
+    from rayqueue.pipelines.sources.files_api import ingest_files as ingest_files
+    from rayqueue.pipelines.sources.kafka_api import ingest_kafka as ingest_kafka
+    from rayqueue.pipelines.stages.api import Stage as Stage, get_stage as get_stage, map_topic as map_topic
     from rayqueue.producer import Producer as Producer
     from rayqueue.queue import Empty as Empty, Full as Full, Queue as Queue
-    from rayqueue.security.acls import Acl as Acl
     from rayqueue.share_consumer import ShareConsumer as ShareConsumer
-    from rayqueue.stage.api import Stage as Stage, get_stage as get_stage, map_topic as map_topic
     from rayqueue.tables.read import read_table as read_table
     from rayqueue.tables.view import TableView as TableView
     from rayqueue.types import (
@@ -64,21 +64,21 @@ _NAMES_BY_MODULE = {
     "admin": ["AdminClient", "NewTopic"],
     "client.consumer.message": ["Message"],
     "cluster": ["connect", "shutdown", "start", "status"],
+    "common.health.stages": ["StageStatus"],
+    "common.security.acls": ["Acl"],
     "consumer": ["Consumer", "OffsetAndTimestamp"],
-    "data.datasets": ["read_topic", "write_topic"],
-    "data.stream": ["stream_topic"],
-    "data.topic_range": ["TopicRange", "topic_range"],
-    "data.train": ["train_iterator"],
-    "data.writer": ["TopicWrite", "written_by"],
     "errors": ["ConfigError", "RayQueueError"],
-    "health.stages": ["StageStatus"],
-    "ingest.files_api": ["ingest_files"],
-    "ingest.kafka_api": ["ingest_kafka"],
+    "pipelines.datasets.api": ["read_topic", "write_topic"],
+    "pipelines.datasets.stream": ["stream_topic"],
+    "pipelines.datasets.topic_range": ["TopicRange", "topic_range"],
+    "pipelines.datasets.train": ["train_iterator"],
+    "pipelines.datasets.writer": ["TopicWrite", "written_by"],
+    "pipelines.sources.files_api": ["ingest_files"],
+    "pipelines.sources.kafka_api": ["ingest_kafka"],
+    "pipelines.stages.api": ["Stage", "get_stage", "map_topic"],
     "producer": ["Producer"],
     "queue": ["Empty", "Full", "Queue"],
-    "security.acls": ["Acl"],
     "share_consumer": ["ShareConsumer"],
-    "stage.api": ["Stage", "get_stage", "map_topic"],
     "tables.read": ["read_table"],
     "tables.view": ["TableView"],
     "types": [
@@ -137,7 +137,7 @@ if not TYPE_CHECKING:
         try:
             value = globals()[name] = getattr(_import(_MODULES[name]), name)
         except ImportError:
-            from rayqueue._internal.dependencies import placeholder_for
+            from rayqueue.common.util.dependencies import placeholder_for
 
             if (value := placeholder_for(name)) is None:
                 raise

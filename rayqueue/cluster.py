@@ -15,19 +15,24 @@ from types import TracebackType
 from typing import Any
 
 import rayqueue
-import rayqueue.ray_api  # This is the first import of Ray. In a light client, it raises `MissingDependency`.
-from rayqueue._internal.commands import DEFAULT_CLUSTER, advised, name_argument
-from rayqueue._internal.forks import has_inherited_ray_connection, is_ray_initialized
-from rayqueue._internal.progress import progress_bar
+import rayqueue.common.ray  # This is the first import of Ray. In a light client, it raises `MissingDependency`.
 from rayqueue.actors.deployment import lifecycle, local_ray, rolling, upgrade as upgrades
 from rayqueue.actors.deployment.status import collect_status
 from rayqueue.actors.deployment.survey import WaitLog
 from rayqueue.client.arguments import epoch_ms, to_seconds
 from rayqueue.client.network import discovery
-from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, default_data_dir
-from rayqueue.config.environment import BOOTSTRAP_VARIABLE
-from rayqueue.config.names import INTERNAL_TOPICS
-from rayqueue.config.settings import byte_size
+from rayqueue.common.config.broker import DEFAULT_REPLICAS_MAX, default_data_dir
+from rayqueue.common.config.environment import BOOTSTRAP_VARIABLE
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.settings import byte_size
+from rayqueue.common.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
+from rayqueue.common.metadata.placement_counts import topic_kind
+from rayqueue.common.protocol.controller import DrainReason, PartitionInfo
+from rayqueue.common.ray import lookup, named_actors, private, ray_session
+from rayqueue.common.ray.ray_session import Needs
+from rayqueue.common.util.commands import DEFAULT_CLUSTER, advised, name_argument
+from rayqueue.common.util.forks import has_inherited_ray_connection, is_ray_initialized
+from rayqueue.common.util.progress import progress_bar
 from rayqueue.errors import (
     ClusterNotRunning,
     ConfigError,
@@ -36,17 +41,12 @@ from rayqueue.errors import (
     RequestTimeout,
     UnsupportedVersion,
 )
-from rayqueue.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
-from rayqueue.metadata.placement_counts import topic_kind
-from rayqueue.protocol.controller import DrainReason, PartitionInfo
-from rayqueue.ray_api import lookup, named_actors, private, ray_session
-from rayqueue.ray_api.ray_session import Needs
+from rayqueue.server.cluster.options import ClusterOverview
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.placement import Location, plan_rebalance
 from rayqueue.server.controller.planner import check_selector
 from rayqueue.server.controller.recovery import QuorumRecovery
 from rayqueue.server.controller.settings import BACKUP_URI, RestoreMode, StartSettings
-from rayqueue.server.options import ClusterOverview
 from rayqueue.types import Duration
 
 __all__ = [

@@ -16,8 +16,6 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, overload
 
 import pyarrow as pa
 
-from rayqueue._internal.clock import monotonic_s
-from rayqueue._internal.interrupts import is_in_signal_handler
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -50,7 +48,9 @@ from rayqueue.client.kafka_names import rejects_kafka_names
 from rayqueue.client.network.callback_thread import CallbackThread
 from rayqueue.client.network.drivers import BlockingDriver, Driver
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.common.config.clients import ConsumerConfig
+from rayqueue.common.util.clock import monotonic_s
+from rayqueue.common.util.interrupts import is_in_signal_handler
 from rayqueue.errors import ClientClosed, RayQueueError, RequestTimeout
 from rayqueue.types import ConsumerGroupMetadata, Duration, OffsetAndTimestamp, TopicPartition, Watermarks
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import ClassVar
 
-from rayqueue._control_characters import escape_controls
-from rayqueue._excerpts import excerpt
+from rayqueue.common.text.control_characters import escape_controls
+from rayqueue.common.text.excerpts import excerpt
 
 
 class RayQueueError(Exception):

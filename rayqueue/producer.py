@@ -13,7 +13,6 @@ from functools import partial
 from types import TracebackType
 from typing import Any
 
-from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.core import ConsumerCore, parse_offsets
 from rayqueue.client.conversion.exports import open_stream
@@ -28,14 +27,15 @@ from rayqueue.client.producer.outages import is_pending
 from rayqueue.client.producer.table_stream import TableStream
 from rayqueue.client.producer.topic import ProducerTopic
 from rayqueue.client.producer.transactions import TransactionManager
-from rayqueue.config.clients import ProducerConfig
-from rayqueue.config.environment import with_environment
-from rayqueue.config.settings import merge
+from rayqueue.common.config.clients import ProducerConfig
+from rayqueue.common.config.environment import with_environment
+from rayqueue.common.config.settings import merge
+from rayqueue.common.format.codec import RecordBuffer
+from rayqueue.common.format.schema.schema_changes import UNTYPED_VERSION
+from rayqueue.common.protocol.groups import TRANSACTION_MARK
+from rayqueue.common.util.clock import monotonic_s
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ClientClosed, ConfigError, RayQueueError
-from rayqueue.format.codec import RecordBuffer
-from rayqueue.format.schema.schema_changes import UNTYPED_VERSION
-from rayqueue.protocol.groups import TRANSACTION_MARK
 from rayqueue.types import ConsumerGroupMetadata, Duration, TopicPartition
 
 log = logging.getLogger("rayqueue.producer")

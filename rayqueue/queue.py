@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Any, Literal
 
+from rayqueue.admin.dead_letters import resend_dead_letters
+from rayqueue.admin.runner import OperationRunner
 from rayqueue.client.queue.handle import QueueHandle, Task, TaskBatch, item_count, run, run_async
 from rayqueue.client.queue.optional_ray import Empty, Full, is_object_ref, resolve
-from rayqueue.operations.dead_letters import resend_dead_letters
-from rayqueue.operations.runner import OperationRunner
 from rayqueue.types import Duration
 
 __all__ = ["Empty", "Full", "Queue", "Task", "TaskBatch"]

@@ -14,7 +14,7 @@ from rayqueue.client.consumer.message import Message
 from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
 from rayqueue.client.share.fetcher import Demand
-from rayqueue.config.clients import ShareConsumerConfig
+from rayqueue.common.config.clients import ShareConsumerConfig
 from rayqueue.errors import ClientClosed
 from rayqueue.types import Duration
 

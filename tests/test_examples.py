@@ -140,7 +140,7 @@ def test_demo_checks_detect_anomalies(place: str, rows: list[int], is_correct: b
     [
         "worker_pool.py --sizes 1 3 1 --rate 500",
         "reinforcement_learning.py --versions 18",
-        pytest.param("debezium_to_iceberg.py", marks=pytest.mark.soak),  # `tests/decoding` runs its recipe.
+        pytest.param("debezium_to_iceberg.py", marks=pytest.mark.soak),  # `tests/client/decoding` runs its recipe.
     ],
     ids=["worker_pool", "reinforcement_learning", "debezium_to_iceberg"],
 )

@@ -17,9 +17,9 @@ import yaml
 
 import rayqueue
 from rayqueue.cli.main import cli
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.server.cluster.options import BrokerOptions, external_options
 from rayqueue.server.controller.placement import COORDINATOR_PORT_OFFSET
-from rayqueue.server.options import BrokerOptions, external_options
 from tests.support import manifests
 from tests.support.manifests import CLUSTER_YAML, DEPLOY, MACHINES_YAML
 

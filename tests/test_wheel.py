@@ -16,7 +16,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parent.parent
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
-CODEC = "rayqueue/format/codec"
+CODEC = "rayqueue/common/format/codec"
 EXTENSION = f"{CODEC}/_compiled{sysconfig.get_config_var('EXT_SUFFIX')}"
 HAS_EXTENSION = (ROOT / EXTENSION).exists()  # This shows that the machine has a working compiler.
 MISSING_COMPILER = {"CC": "/nonexistent", "CXX": "/nonexistent"}
@@ -33,7 +33,7 @@ for module in (rayqueue, rayqueue.actors):
 assert (pathlib.Path(rayqueue.__file__).parent / "py.typed").exists()
 print(rayqueue.__version__)
 """
-PRINT_CODEC = "from rayqueue.format import codec; print(codec.NAME)"
+PRINT_CODEC = "from rayqueue.common.format import codec; print(codec.NAME)"
 
 
 def package_directories() -> set[str]:

@@ -5,7 +5,7 @@ on:
   push:
     tags: ["v*"]
   pull_request:
-    paths: [.github/workflows/wheels.yml, setup.py, "rayqueue/format/codec/**"]
+    paths: [.github/workflows/wheels.yml, setup.py, "rayqueue/common/format/codec/**"]
   workflow_dispatch:
 
 permissions:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable
 
-from rayqueue._internal.dependencies import ICEBERG
 from rayqueue.actors.deployment.nodes import NodeReport
+from rayqueue.common.util.dependencies import ICEBERG
 from rayqueue.errors import RayQueueError
-from rayqueue.server.options import ClusterOverview
+from rayqueue.server.cluster.options import ClusterOverview
 
 log = logging.getLogger("rayqueue.cluster")
 

@@ -11,8 +11,8 @@ from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from rayqueue.common.protocol.tiering import MissingUpload
 from rayqueue.errors import RayQueueError, RemoteStorageError
-from rayqueue.protocol.tiering import MissingUpload
 
 log = logging.getLogger("rayqueue.cluster")
 

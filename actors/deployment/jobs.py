@@ -29,9 +29,9 @@ from typing import Any
 import ray
 
 from rayqueue.actors.deployment.nodes import SERVER_PACKAGES, is_in_runtime_env_cache
+from rayqueue.common.ray import environments
+from rayqueue.common.ray.ray_client import pickled_outcome, unpickle_outcome
 from rayqueue.errors import RayQueueError
-from rayqueue.ray_api import environments
-from rayqueue.ray_api.ray_client import pickled_outcome, unpickle_outcome
 
 # The fields of a runtime environment that provide the interpreter and its packages.
 INTERPRETER_FIELDS = ("conda", "config", "container", "image_uri", "pip", "py_executable", "uv")

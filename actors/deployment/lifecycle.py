@@ -21,14 +21,23 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from rayqueue._internal.commands import advised
 from rayqueue.actors.deployment import final_uploads, local_ray, nodes, ray_actors
 from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S
 from rayqueue.actors.deployment.survey import EMPTY_DISK_CAUSES, Survey, take_survey, wait_for_nodes
 from rayqueue.actors.deployment.waiting_start import StartReporter, already_starting, find_compatible_start
-from rayqueue.config.broker import BrokerConfig, default_data_dir
+from rayqueue.common.config.broker import BrokerConfig, default_data_dir
+from rayqueue.common.format.tiered.retries import OUTAGE_TIMEOUT_S, is_rejected, repeat, retrying
+from rayqueue.common.protocol.controller import TokenSource
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.protocol.health import ProcessReport
+from rayqueue.common.protocol.tiering import MissingUpload
+from rayqueue.common.ray import named_actors
+from rayqueue.common.ray.named_actors import ActorName, WaitingStart
+from rayqueue.common.ray.private import uses_ray_client
+from rayqueue.common.ray.ray_client import on_cluster
+from rayqueue.common.util.commands import advised
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
@@ -40,15 +49,15 @@ from rayqueue.errors import (
     StorageError,
     from_code,
 )
-from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_rejected, repeat, retrying
-from rayqueue.protocol.controller import TokenSource
-from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.protocol.health import ProcessReport
-from rayqueue.protocol.tiering import MissingUpload
-from rayqueue.ray_api import named_actors
-from rayqueue.ray_api.named_actors import ActorName, WaitingStart
-from rayqueue.ray_api.private import uses_ray_client
-from rayqueue.ray_api.ray_client import on_cluster
+from rayqueue.server.cluster.options import (
+    ClusterOverview,
+    CoordinatorOptions,
+    broker_name,
+    console_name,
+    console_url,
+    coordinator_name,
+    node_monitor_name,
+)
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.planner import eligible_nodes
 from rayqueue.server.controller.recovery import QuorumRecovery
@@ -59,16 +68,7 @@ from rayqueue.server.controller.settings import (
     is_loopback,
     unused_instant_error,
 )
-from rayqueue.server.data_files import new_token
-from rayqueue.server.options import (
-    ClusterOverview,
-    CoordinatorOptions,
-    broker_name,
-    console_name,
-    console_url,
-    coordinator_name,
-    node_monitor_name,
-)
+from rayqueue.server.storage.data_files import new_token
 
 log = logging.getLogger("rayqueue.cluster")
 

@@ -20,13 +20,13 @@ from pathlib import Path
 
 import ray
 
-from rayqueue._internal.file_locks import FileLock
-from rayqueue._internal.files import storage_errors
 from rayqueue.actors.runtime.cpus import usable_cpus
 from rayqueue.actors.runtime.process import ProcessId, wait_for_exits
+from rayqueue.common.ray import private, ray_session
+from rayqueue.common.ray.ray_session import Needs
+from rayqueue.common.util.file_locks import FileLock
+from rayqueue.common.util.files import storage_errors
 from rayqueue.errors import ClusterNotRunning, ConfigError, RayQueueError
-from rayqueue.ray_api import private, ray_session
-from rayqueue.ray_api.ray_session import Needs
 
 log = logging.getLogger("rayqueue.cluster")
 

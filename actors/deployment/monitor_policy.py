@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from typing import Literal, NamedTuple
 
-from rayqueue.server.options import PlacementReport
+from rayqueue.server.cluster.options import PlacementReport
 
 # The nodes of a Ray cluster get their signals at slightly different times. A draining head waits this long for them.
 SIGNAL_SKEW_S = 10.0

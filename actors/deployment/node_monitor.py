@@ -17,15 +17,15 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue.actors.deployment import lifecycle, nodes, ray_actors
 from rayqueue.actors.deployment.monitor_policy import MonitorPolicy
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S
 from rayqueue.actors.deployment.survey import WaitLog
+from rayqueue.common.ray import named_actors, private
+from rayqueue.common.util.clock import wall_ms
 from rayqueue.errors import RayQueueError, StorageError
-from rayqueue.ray_api import named_actors, private
-from rayqueue.server.data_files import CLUSTER_FILE, KnownCluster, write_json
-from rayqueue.server.options import CoordinatorOptions
+from rayqueue.server.cluster.options import CoordinatorOptions
+from rayqueue.server.storage.data_files import CLUSTER_FILE, KnownCluster, write_json
 
 log = logging.getLogger(__name__)
 

@@ -23,10 +23,14 @@ import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
-from rayqueue._internal.error_text import first_line
 from rayqueue.actors.deployment.portable import Portable
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.listeners import WILDCARD_HOSTS, value_for_node
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.listeners import WILDCARD_HOSTS, value_for_node
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.protocol.features import THIS_RELEASE, Release
+from rayqueue.common.ray import environments, named_actors, private
+from rayqueue.common.ray.environments import HEAD_RESOURCE
+from rayqueue.common.util.error_text import first_line
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterMismatch,
@@ -35,14 +39,10 @@ from rayqueue.errors import (
     StorageError,
     UnsupportedVersion,
 )
-from rayqueue.metadata.voter import Voter
-from rayqueue.protocol.features import THIS_RELEASE, Release
-from rayqueue.ray_api import environments, named_actors, private
-from rayqueue.ray_api.environments import HEAD_RESOURCE
+from rayqueue.server.cluster.options import BrokerOptions, CoordinatorOptions, MetadataReplica, external_options
 from rayqueue.server.controller.placement import default_pool_size
 from rayqueue.server.controller.planner import RayNode
-from rayqueue.server.data_files import CLUSTER_FILE, UNUSED_FILE
-from rayqueue.server.options import BrokerOptions, CoordinatorOptions, MetadataReplica, external_options
+from rayqueue.server.storage.data_files import CLUSTER_FILE, UNUSED_FILE
 
 log = logging.getLogger("rayqueue.cluster")
 
@@ -294,16 +294,21 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
             result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
             for package in SERVER_PACKAGES:
                 importlib.import_module(package)
-            from rayqueue._internal.dependencies import find_problems_of_node
             from rayqueue.actors.runtime.cpus import usable_cpus
+            from rayqueue.common.protocol.features import THIS_RELEASE
+            from rayqueue.common.util.dependencies import find_problems_of_node
             from rayqueue.errors import UnsupportedVersion
-            from rayqueue.protocol.features import THIS_RELEASE
-            from rayqueue.server.data_files import CLIENT_TOKEN_FILE, MEMBER_TOKEN_FILE, check_data_dir, read_token
+            from rayqueue.server.storage.data_files import (
+                CLIENT_TOKEN_FILE,
+                MEMBER_TOKEN_FILE,
+                check_data_dir,
+                read_token,
+            )
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
         # The caller holds this lock. If this node gets it too, two processes could write the same log.
         if locked and locked in coordinators.items():
-            from rayqueue._internal.file_locks import FileLock
+            from rayqueue.common.util.file_locks import FileLock
 
             with contextlib.suppress(FileNotFoundError), FileLock(root / f"coordinator-{locked[0]}" / "lock") as lock:
                 if lock.try_acquire():
@@ -454,7 +459,7 @@ def set_aside_coordinator(node: NodeReport, python_path: str, voter: Voter) -> b
     def rename_directory(data_dir: str, voter: Voter) -> bool:
         import json
 
-        from rayqueue._internal.file_locks import FileLock
+        from rayqueue.common.util.file_locks import FileLock
 
         path = Path(data_dir, f"coordinator-{voter.coordinator_id}")
         if not (path / "identity.json").exists():
@@ -479,7 +484,7 @@ def check_lock_excludes(holder: NodeReport, others: list[NodeReport], python_pat
     name = f"lock-check-{uuid.uuid4().hex}"
 
     def can_lock(data_dir: str) -> bool:
-        from rayqueue._internal.file_locks import FileLock
+        from rayqueue.common.util.file_locks import FileLock
 
         try:
             with FileLock(Path(data_dir, name)) as lock:
@@ -488,8 +493,8 @@ def check_lock_excludes(holder: NodeReport, others: list[NodeReport], python_pat
             return False
 
     def hold_lock(data_dir: str, others: list[NodeReport]) -> list[bool]:
-        from rayqueue._internal.file_locks import FileLock
-        from rayqueue.server.data_files import make_private_directory
+        from rayqueue.common.util.file_locks import FileLock
+        from rayqueue.server.storage.data_files import make_private_directory
 
         path = Path(data_dir, name)
         try:

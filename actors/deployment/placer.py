@@ -15,16 +15,16 @@ from contextlib import AbstractContextManager
 from functools import cached_property
 from typing import Any, NamedTuple, Protocol
 
-from rayqueue._internal.clock import boot_ms
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.deployment import local_ray, nodes as probes, rolling
 from rayqueue.actors.deployment.nodes import NodeReport, broker_options, node_options
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.util.clock import boot_ms
 from rayqueue.errors import ConfigError, NotController, RayQueueError
-from rayqueue.metadata.voter import Voter
+from rayqueue.server.cluster.options import Address, BrokerOptions, CoordinatorOptions, PlacementReport
 from rayqueue.server.controller.brokers import RetireCoordinators
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.planner import ClusterView, Plan, Planner, RayNode, coordinator_nodes, eligible_nodes
-from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions, PlacementReport
 from rayqueue.server.raft.raft import QuorumStatus
 
 log = logging.getLogger(__name__)

@@ -20,7 +20,7 @@ from typing import Any
 
 import msgspec
 
-from rayqueue.config.settings import Config
+from rayqueue.common.config.settings import Config
 
 
 class Portable:

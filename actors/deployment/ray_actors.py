@@ -19,18 +19,16 @@ import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from rayqueue._internal.error_text import first_line
 from rayqueue.actors.deployment import restarts
 from rayqueue.actors.deployment.nodes import NodeReport, runtime_env
 from rayqueue.actors.deployment.portable import Portable
 from rayqueue.actors.runtime.process import setting_up_process
 from rayqueue.client.network import local_brokers
-from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout, UnsupportedVersion
-from rayqueue.metadata.voter import Voter
-from rayqueue.protocol.health import ProcessReport
-from rayqueue.protocol.tiering import MissingUpload
-from rayqueue.ray_api import private
-from rayqueue.ray_api.named_actors import (
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.protocol.health import ProcessReport
+from rayqueue.common.protocol.tiering import MissingUpload
+from rayqueue.common.ray import private
+from rayqueue.common.ray.named_actors import (
     CALL_TIMEOUT_S,
     NAMESPACE,
     ActorName,
@@ -42,11 +40,9 @@ from rayqueue.ray_api.named_actors import (
     overview,
     result,
 )
-from rayqueue.server.controller.drains import RemoveBroker
-from rayqueue.server.controller.features import RaiseFeatureLevel
-from rayqueue.server.controller.settings import StartSettings
-from rayqueue.server.data_files import COORDINATORS_FILE, IDENTITY_FILE, BrokerIdentity, KnownCoordinators, read_json
-from rayqueue.server.options import (
+from rayqueue.common.util.error_text import first_line
+from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout, UnsupportedVersion
+from rayqueue.server.cluster.options import (
     ActorOptions,
     Address,
     BrokerOptions,
@@ -59,6 +55,16 @@ from rayqueue.server.options import (
     group_coordinator_name,
     node_monitor_name,
     replica_name,
+)
+from rayqueue.server.controller.drains import RemoveBroker
+from rayqueue.server.controller.features import RaiseFeatureLevel
+from rayqueue.server.controller.settings import StartSettings
+from rayqueue.server.storage.data_files import (
+    COORDINATORS_FILE,
+    IDENTITY_FILE,
+    BrokerIdentity,
+    KnownCoordinators,
+    read_json,
 )
 
 log = logging.getLogger(__name__)

@@ -16,13 +16,13 @@ from rayqueue.actors.deployment.restore import (
     report_new_cluster,
 )
 from rayqueue.actors.deployment.survey import Survey
+from rayqueue.common.format.tiered.retries import retrying
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.ray import named_actors
 from rayqueue.errors import ClusterMismatch, RayQueueError
-from rayqueue.format.tiered.retries import retrying
-from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.ray_api import named_actors
 from rayqueue.server.backup.restore import ChosenBackup, restored_settings
 from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings, is_loopback
-from rayqueue.server.data_files import check_backup_location
+from rayqueue.server.storage.data_files import check_backup_location
 
 POLL_INTERVAL_S = 1.0
 FINISH_TIMEOUT_S = 5.0

@@ -26,9 +26,9 @@ from collections.abc import Callable
 
 import ray
 
-from rayqueue._internal.error_text import first_line
-from rayqueue.protocol.health import CRASH, OUT_OF_MEMORY, Restart
-from rayqueue.ray_api import named_actors, private
+from rayqueue.common.protocol.health import CRASH, OUT_OF_MEMORY, Restart
+from rayqueue.common.ray import named_actors, private
+from rayqueue.common.util.error_text import first_line
 
 log = logging.getLogger(__name__)
 

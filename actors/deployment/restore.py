@@ -31,28 +31,31 @@ from typing import Any, NamedTuple, Protocol
 
 import google_crc32c
 
-from rayqueue._internal.clock import iso_text, utc_text, wall_ms
-from rayqueue._internal.commands import advised
-from rayqueue._internal.files import OsFiles, replace_file, storage_errors
 from rayqueue.actors.partition_replica import ShutdownState, shutdown_file_in
 from rayqueue.actors.runtime.coordinator_directory import CoordinatorIdentity
-from rayqueue.config.topic import TopicConfig
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.backup import BackupStore, Extent, PartitionKey, StoredLog, count_batches, extents_by_object
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.format.tiered.retries import StorePool
+from rayqueue.common.metadata import salvage
+from rayqueue.common.metadata.records import BrokerRecord
+from rayqueue.common.metadata.state import ClusterState, MetadataImage
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.util.clock import iso_text, utc_text, wall_ms
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.files import OsFiles, replace_file, storage_errors
 from rayqueue.errors import CorruptRemoteObject, StorageError
-from rayqueue.format.backup import BackupStore, Extent, PartitionKey, StoredLog, count_batches, extents_by_object
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.format.tiered.retries import StorePool
-from rayqueue.metadata import salvage
-from rayqueue.metadata.records import BrokerRecord
-from rayqueue.metadata.state import ClusterState, MetadataImage
-from rayqueue.metadata.voter import Voter
 from rayqueue.server.backup import restore, tiered
 from rayqueue.server.backup.compression import compress_batches, decompress
 from rayqueue.server.backup.pieces import may_compress
 from rayqueue.server.backup.relocation import relocate
 from rayqueue.server.backup.restore import ChosenBackup
 from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings
-from rayqueue.server.data_files import (
+from rayqueue.server.raft.messages import InstallSnapshot, Membership, RaftSnapshot
+from rayqueue.server.raft.storage import RaftStorage
+from rayqueue.server.replication.replica_manager import partition_directory
+from rayqueue.server.storage.data_files import (
     IDENTITY_FILE,
     UNUSED_FILE,
     BrokerIdentity,
@@ -61,9 +64,6 @@ from rayqueue.server.data_files import (
     write_file,
     write_json,
 )
-from rayqueue.server.raft.messages import InstallSnapshot, Membership, RaftSnapshot
-from rayqueue.server.raft.storage import RaftStorage
-from rayqueue.server.replication.replica_manager import partition_directory
 from rayqueue.server.storage.disk_space import DiskSpace
 from rayqueue.server.storage.log import Log, marker_path
 

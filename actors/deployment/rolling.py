@@ -7,16 +7,16 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
-from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.actors.deployment import ray_actors
 from rayqueue.actors.deployment.lifecycle import POLL_INTERVAL_S, overview
+from rayqueue.common.health.readiness import lagging_brokers
+from rayqueue.common.ray import named_actors
+from rayqueue.common.ray.named_actors import OVERVIEW_ATTEMPT_S
+from rayqueue.common.ray.ray_client import on_cluster
+from rayqueue.common.util.interrupts import deferred_interrupts
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RequestTimeout
-from rayqueue.health.readiness import lagging_brokers
-from rayqueue.ray_api import named_actors
-from rayqueue.ray_api.named_actors import OVERVIEW_ATTEMPT_S
-from rayqueue.ray_api.ray_client import on_cluster
+from rayqueue.server.cluster.options import ClusterOverview, broker_name, coordinator_name
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS
-from rayqueue.server.options import ClusterOverview, broker_name, coordinator_name
 
 log = logging.getLogger("rayqueue.cluster")
 

@@ -7,18 +7,18 @@ import logging
 
 import msgspec
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue.actors.deployment import ray_actors
 from rayqueue.actors.deployment.lifecycle import call_node_monitor, overview
 from rayqueue.actors.deployment.nodes import list_nodes
+from rayqueue.common.health.model import HealthModel
+from rayqueue.common.health.status import ClusterStatus
+from rayqueue.common.protocol.health import ClusterReport, Process, ProcessReport
+from rayqueue.common.ray import named_actors
+from rayqueue.common.ray.named_actors import ActorName
+from rayqueue.common.ray.ray_client import on_cluster
+from rayqueue.common.util.clock import wall_ms
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning
-from rayqueue.health.model import HealthModel
-from rayqueue.health.status import ClusterStatus
-from rayqueue.protocol.health import ClusterReport, Process, ProcessReport
-from rayqueue.ray_api import named_actors
-from rayqueue.ray_api.named_actors import ActorName
-from rayqueue.ray_api.ray_client import on_cluster
-from rayqueue.server.options import (
+from rayqueue.server.cluster.options import (
     ClusterOverview,
     broker_name,
     console_name,

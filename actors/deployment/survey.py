@@ -21,17 +21,17 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import partial
 
-from rayqueue._internal.commands import quote
 from rayqueue.actors.deployment import nodes
 from rayqueue.actors.deployment.nodes import NodeReport
+from rayqueue.common.format.tiered.retries import repeat, retrying
+from rayqueue.common.metadata.records import SettingsRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.util.commands import quote
 from rayqueue.errors import ConfigError, RayQueueError, StorageError
-from rayqueue.format.tiered.retries import repeat, retrying
-from rayqueue.metadata.records import SettingsRecord
-from rayqueue.metadata.state import ClusterState
+from rayqueue.server.cluster.options import MetadataReplica
 from rayqueue.server.controller.planner import coordinator_nodes, eligible_nodes, first_broker_nodes, least_loaded
 from rayqueue.server.controller.settings import StartSettings, plan_start
-from rayqueue.server.data_files import CLUSTER_FILE
-from rayqueue.server.options import MetadataReplica
+from rayqueue.server.storage.data_files import CLUSTER_FILE
 
 log = logging.getLogger("rayqueue.cluster")
 

@@ -16,10 +16,14 @@ from dataclasses import replace
 from functools import partial
 from typing import Any
 
-from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.actors.deployment import extras, lifecycle, nodes, ray_actors, rolling
 from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.rolling import MemberProblem, member_of
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.ray import named_actors
+from rayqueue.common.ray.named_actors import ActorName
+from rayqueue.common.ray.ray_client import on_cluster
+from rayqueue.common.util.interrupts import deferred_interrupts
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
@@ -28,12 +32,8 @@ from rayqueue.errors import (
     RayQueueError,
     StorageError,
 )
-from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.ray_api import named_actors
-from rayqueue.ray_api.named_actors import ActorName
-from rayqueue.ray_api.ray_client import on_cluster
+from rayqueue.server.cluster.options import ClusterOverview, CoordinatorOptions, broker_name, coordinator_name
 from rayqueue.server.controller.features import check_support
-from rayqueue.server.options import ClusterOverview, CoordinatorOptions, broker_name, coordinator_name
 
 log = logging.getLogger("rayqueue.cluster")
 

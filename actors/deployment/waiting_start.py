@@ -16,9 +16,9 @@ from typing import Any
 
 from rayqueue.actors.deployment import ray_actors
 from rayqueue.actors.deployment.survey import WaitLog
+from rayqueue.common.ray import named_actors
+from rayqueue.common.ray.named_actors import WaitingStart
 from rayqueue.errors import ConfigError
-from rayqueue.ray_api import named_actors
-from rayqueue.ray_api.named_actors import WaitingStart
 
 # On a busy machine, the actor of an entry can take a minute to start.
 ENTRY_TIMEOUT_S = 90.0

@@ -25,14 +25,24 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from rayqueue._internal import retry_log
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.clock import wall_ms
-from rayqueue._internal.files import FileSystem
 from rayqueue.actors.runtime.process import exit_process
 from rayqueue.actors.runtime.supervisor import ProcessLock, Supervised, Supervisor, wait_for_exit
-from rayqueue.config.broker import BrokerConfig, LiveConfig
-from rayqueue.config.settings import Scope
+from rayqueue.common.config.broker import BrokerConfig, LiveConfig
+from rayqueue.common.config.settings import Scope
+from rayqueue.common.format import codec
+from rayqueue.common.metadata.records import Record, SettingsRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.network.connection import Allocator, Connector
+from rayqueue.common.network.tls import FileVersions, TlsContexts, file_versions, load_contexts, tls_files
+from rayqueue.common.protocol.api import Api, Empty, Identity
+from rayqueue.common.protocol.controller import Registered
+from rayqueue.common.protocol.features import FIRST_LEVEL, THIS_RELEASE
+from rayqueue.common.protocol.health import REPORT_HEALTH, ControllerReport, ProcessHealth, ProcessReport, Restart
+from rayqueue.common.protocol.metrics import METRICS, Histogram, ProcessMetrics
+from rayqueue.common.util import retry_log
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.common.util.files import FileSystem
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
@@ -42,18 +52,15 @@ from rayqueue.errors import (
     StorageError,
     UnsupportedVersion,
 )
-from rayqueue.format import codec
-from rayqueue.metadata.records import Record, SettingsRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.net.connection import Allocator, Connector
-from rayqueue.net.tls import FileVersions, TlsContexts, file_versions, load_contexts, tls_files
-from rayqueue.protocol.api import Api, Empty, Identity
-from rayqueue.protocol.controller import Registered
-from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE
-from rayqueue.protocol.health import REPORT_HEALTH, ControllerReport, ProcessHealth, ProcessReport, Restart
-from rayqueue.protocol.metrics import METRICS, Histogram, ProcessMetrics
-from rayqueue.server.coordinator_client import CoordinatorClient, MetadataLoader
-from rayqueue.server.data_files import (
+from rayqueue.server.cluster.coordinator_client import CoordinatorClient, MetadataLoader
+from rayqueue.server.cluster.options import Address, BrokerOptions, CoordinatorOptions
+from rayqueue.server.cluster.tunnels import accept_tunnels
+from rayqueue.server.network.audit import AuditEvent
+from rayqueue.server.network.connection import AcceptHttp, OpenSession, allocate_lazily
+from rayqueue.server.network.listener import Listener
+from rayqueue.server.network.permissions import PERMISSIONS
+from rayqueue.server.network.server import Server
+from rayqueue.server.storage.data_files import (
     COORDINATORS_FILE,
     FEATURE_LEVEL_FILE,
     KnownCoordinators,
@@ -64,14 +71,7 @@ from rayqueue.server.data_files import (
     write_file,
     write_json,
 )
-from rayqueue.server.disk_probe import CheckRoom, DiskProbe
-from rayqueue.server.network.audit import AuditEvent
-from rayqueue.server.network.connection import AcceptHttp, OpenSession, allocate_lazily
-from rayqueue.server.network.listener import Listener
-from rayqueue.server.network.server import Server
-from rayqueue.server.options import Address, BrokerOptions, CoordinatorOptions
-from rayqueue.server.permissions import PERMISSIONS
-from rayqueue.server.tunnels import accept_tunnels
+from rayqueue.server.storage.disk_probe import CheckRoom, DiskProbe
 
 log = logging.getLogger(__name__)
 

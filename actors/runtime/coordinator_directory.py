@@ -20,19 +20,19 @@ from pathlib import Path
 
 import msgspec
 
-from rayqueue._internal.files import FileSystem, OsFiles, storage_errors
 from rayqueue.actors.runtime.supervisor import ProcessLock
+from rayqueue.common.metadata.records import SettingsRecord
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.util.files import FileSystem, OsFiles, storage_errors
 from rayqueue.errors import ClusterMismatch, RayQueueError, StorageError
-from rayqueue.metadata.records import SettingsRecord
-from rayqueue.metadata.voter import Voter
 from rayqueue.server.backup.ownership import check_new_location
+from rayqueue.server.cluster.options import Address, MetadataReplica
 from rayqueue.server.controller.recovery import QuorumRecovery, recover, replay_log
 from rayqueue.server.controller.settings import StartSettings, plan_start
-from rayqueue.server.data_files import check_backup_location, read_json, write_json
-from rayqueue.server.options import Address, MetadataReplica
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import InstallSnapshot, Membership, first_entries
 from rayqueue.server.raft.storage import RaftStorage, open_or_rejoin, read_state
+from rayqueue.server.storage.data_files import check_backup_location, read_json, write_json
 
 log = logging.getLogger(__name__)
 

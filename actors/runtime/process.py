@@ -26,9 +26,9 @@ from io import TextIOWrapper
 from pathlib import Path
 from typing import NamedTuple, TextIO
 
-from rayqueue._internal.file_modes import make_output_private, open_private
-from rayqueue._internal.log_text import LogFormatter
-from rayqueue.server.data_files import make_private_directory
+from rayqueue.common.util.file_modes import make_output_private, open_private
+from rayqueue.common.util.log_text import LogFormatter
+from rayqueue.server.storage.data_files import make_private_directory
 
 log = logging.getLogger(__name__)
 

@@ -23,11 +23,11 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import NamedTuple
 
-from rayqueue._internal.file_locks import FileLock, is_locked
 from rayqueue.actors.runtime.process import ProcessId
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.util.file_locks import FileLock, is_locked
 from rayqueue.errors import StorageError
-from rayqueue.server.data_files import make_private_directory
+from rayqueue.server.storage.data_files import make_private_directory
 
 log = logging.getLogger(__name__)
 

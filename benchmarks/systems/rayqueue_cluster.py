@@ -15,9 +15,9 @@ from benchmarks import host
 from benchmarks.nodes import Node
 from benchmarks.systems.base import RAYQUEUE, Processes, Settings, System, wait_until
 from benchmarks.systems.kafka_clients import KafkaClients
-from rayqueue._internal.files import MAX_RESERVE_SHARE
 from rayqueue.cli.perf.clients import RayqueueReader, RayqueueWriter
-from rayqueue.format.schema.type_text import parse_schema
+from rayqueue.common.format.schema.type_text import parse_schema
+from rayqueue.common.util.files import MAX_RESERVE_SHARE
 
 if TYPE_CHECKING:
     import ray.data

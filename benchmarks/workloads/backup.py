@@ -24,7 +24,7 @@ from benchmarks.workloads import latency
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from benchmarks.workloads.tiering import write_tables
 from rayqueue.cli.perf.latency import percentiles_ms
-from rayqueue.format.tiered.store import DirectoryStore
+from rayqueue.common.format.tiered.store import DirectoryStore
 from rayqueue.server.backup.ownership import Ownership
 from rayqueue.testing import InProcessCluster
 

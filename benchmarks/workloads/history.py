@@ -36,14 +36,14 @@ from rayqueue.cli.perf.latency import percentiles_ms
 from rayqueue.client.conversion.rows import RowValidator
 from rayqueue.client.network.client import response_of
 from rayqueue.client.network.scheduler import Future
-from rayqueue.config.clients import AdminConfig
-from rayqueue.data.connection import MetadataClient
+from rayqueue.common.config.clients import AdminConfig
+from rayqueue.common.format import codec
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.common.protocol.controller import INIT_PRODUCER_ID, Endpoint
+from rayqueue.common.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest
 from rayqueue.errors import check_code
-from rayqueue.format import codec
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
-from rayqueue.protocol.controller import INIT_PRODUCER_ID, Endpoint
-from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest
+from rayqueue.pipelines.datasets.connection import MetadataClient
 
 _TITLE = "Two million single events"
 DISK = Metric("history_disk", f"{_TITLE}: disk space", "bytes/record", target_ratio=0.6)

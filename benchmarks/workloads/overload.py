@@ -20,9 +20,9 @@ from benchmarks.systems.base import wait_until
 from benchmarks.workloads.base import VALUE_SIZE, Workload
 from benchmarks.workloads.latency import receiver, sender
 from rayqueue.cli.perf.latency import percentiles_ms
-from rayqueue.net.framing import NO_CLIENT_ID, REQUEST_HEADER, SIZE
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, load_schemas
+from rayqueue.common.network.framing import NO_CLIENT_ID, REQUEST_HEADER, SIZE
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.codec import MAX_ELEMENTS, Message, load_schemas
 
 LATENCY = Metric("overload_p99", "Latency p99 of a light client while another one overloads the node", "ms")
 

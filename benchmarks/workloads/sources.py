@@ -32,7 +32,7 @@ from benchmarks.session import Session
 from benchmarks.systems.base import RAYQUEUE, wait_until
 from benchmarks.systems.rayqueue_cluster import RayqueueSystem
 from benchmarks.workloads.base import VALUE_SIZE, Workload
-from rayqueue.ingest.files.stores import OLD_FILE_S, DirectoryFiles
+from rayqueue.pipelines.sources.files.stores import OLD_FILE_S, DirectoryFiles
 
 LARGE_FILES = Metric("source_parquet", "Large Parquet files", "records/s", higher_is_better=True, target_ratio=0.8)
 SMALL_FILES = Metric("source_small", "10,000 files of ten rows", "files/s", higher_is_better=True)

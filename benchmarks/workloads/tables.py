@@ -32,7 +32,7 @@ from benchmarks.workloads.batches import BATCH_ROWS
 from benchmarks.workloads.stages import running_stage
 from rayqueue.cli.demo.data import FLIGHTS_SCHEMA, read_flights
 from rayqueue.cli.perf.payload import random_table
-from rayqueue.format.codec import crc_of
+from rayqueue.common.format.codec import crc_of
 
 ROWS_PER_ROUND = 64_000
 LARGE_TABLES_PER_ROUND = 1_200

@@ -8,6 +8,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from typing import Any, Concatenate
 
+from rayqueue.admin import dead_letters, ledgers, replay
+from rayqueue.admin.runner import OperationRunner
 from rayqueue.client.admin import (
     access,
     cluster,
@@ -51,15 +53,13 @@ from rayqueue.client.conversion.schema_arguments import SchemaLike
 from rayqueue.client.kafka_names import methods_reject_kafka_names
 from rayqueue.client.network.drivers import AsyncioDriver
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.config.clients import AdminConfig
-from rayqueue.health.backup import BackupStatus
-from rayqueue.health.stages import SourceFile, StageStatus
-from rayqueue.health.status import ClusterStatus
-from rayqueue.operations import dead_letters, ledgers, replay
-from rayqueue.operations.runner import OperationRunner
-from rayqueue.protocol.ledger import RetryRows
-from rayqueue.schema_registry.schemas import ResolvedSchema
-from rayqueue.security.acls import Acl
+from rayqueue.common.config.clients import AdminConfig
+from rayqueue.common.health.backup import BackupStatus
+from rayqueue.common.health.stages import SourceFile, StageStatus
+from rayqueue.common.health.status import ClusterStatus
+from rayqueue.common.protocol.ledger import RetryRows
+from rayqueue.common.schemas.schemas import ResolvedSchema
+from rayqueue.common.security.acls import Acl
 from rayqueue.types import Duration, TopicPartition
 
 

@@ -17,7 +17,6 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
-from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import (
     PartitionLike,
     PartitionMap,
@@ -50,7 +49,8 @@ from rayqueue.client.conversion.batch_formats import ReaderBatchFormat
 from rayqueue.client.kafka_names import rejects_kafka_names
 from rayqueue.client.network.drivers import AsyncioDriver, resolve
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.common.config.clients import ConsumerConfig
+from rayqueue.common.util.clock import monotonic_s
 from rayqueue.consumer import BaseConsumer
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.types import Duration, TopicPartition, Watermarks

@@ -17,7 +17,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.clock import monotonic_s
 from rayqueue.aio.consumer import Consumer
 from rayqueue.client.arguments import (
     timeout_seconds,
@@ -33,6 +32,7 @@ from rayqueue.client.producer.core import ProducerCore, WouldBlock
 from rayqueue.client.producer.futures import AsyncBatchFuture, AsyncRecordFuture, FutureContext
 from rayqueue.client.producer.outages import is_pending
 from rayqueue.client.producer.table_stream import TableStream
+from rayqueue.common.util.clock import monotonic_s
 from rayqueue.errors import ClientClosed, RayQueueError
 from rayqueue.producer import INTERRUPTED_FLUSH_S, BaseProducer, warn_not_closed
 from rayqueue.types import ConsumerGroupMetadata, Duration, RecordMetadata

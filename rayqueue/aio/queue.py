@@ -6,10 +6,10 @@ from collections.abc import Coroutine, Generator, Iterable
 from types import TracebackType
 from typing import Any, Literal
 
+from rayqueue.admin.dead_letters import resend_dead_letters
+from rayqueue.admin.runner import OperationRunner
 from rayqueue.client.queue.handle import QueueHandle, Task, TaskBatch, item_count, run_async
 from rayqueue.client.queue.optional_ray import is_object_ref
-from rayqueue.operations.dead_letters import resend_dead_letters
-from rayqueue.operations.runner import OperationRunner
 from rayqueue.types import Duration
 
 

@@ -9,8 +9,8 @@ from typing import Any, Self
 
 import pyarrow as pa
 
-from rayqueue.data.topic_range import OnMissing, Positions, TopicRange
 from rayqueue.errors import RayQueueError
+from rayqueue.pipelines.datasets.topic_range import OnMissing, Positions, TopicRange
 from rayqueue.tables.follower import Follower
 from rayqueue.tables.read import TableRead, Time
 from rayqueue.tables.view import BaseTableView

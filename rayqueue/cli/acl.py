@@ -9,11 +9,10 @@ from typing import Any
 
 import click
 
-from rayqueue._internal.commands import advised
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
-from rayqueue.config.names import dead_letter_queue_name
-from rayqueue.security.acls import (
+from rayqueue.common.config.names import dead_letter_queue_name
+from rayqueue.common.security.acls import (
     CLUSTER_NAME,
     OPERATIONS,
     WILDCARD,
@@ -24,6 +23,7 @@ from rayqueue.security.acls import (
     PermissionType,
     ResourceType,
 )
+from rayqueue.common.util.commands import advised
 
 
 @dataclass(frozen=True)

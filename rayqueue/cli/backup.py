@@ -8,16 +8,16 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rayqueue._internal.clock import iso_text
-from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
-from rayqueue.config.settings import check_no_secret, size_text, storage_uri
+from rayqueue.common.config.settings import check_no_secret, size_text, storage_uri
+from rayqueue.common.format.tiered.retries import retrying
+from rayqueue.common.util.clock import iso_text
+from rayqueue.common.util.progress import progress_bar
 from rayqueue.errors import ConfigError
-from rayqueue.format.tiered.retries import retrying
 
 if TYPE_CHECKING:
-    from rayqueue.format.backup import BackupStore
+    from rayqueue.common.format.backup import BackupStore
 
 
 @click.group("backup")
@@ -151,7 +151,7 @@ def verify(uri: str | None, remote_storage_uri: str | None, as_json: bool, conne
 
 
 def _open_store(uri: str | None, connection: ConnectionOptions) -> BackupStore:
-    from rayqueue.format.backup import BackupStore
+    from rayqueue.common.format.backup import BackupStore
 
     if uri is None:
         with connection.admin() as admin:

@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rayqueue._internal.commands import advised
 from rayqueue.cli import output
 from rayqueue.cli.cluster import show_progress
 from rayqueue.cli.options import (
@@ -19,9 +18,10 @@ from rayqueue.cli.options import (
     throttle_option,
     yes_option,
 )
-from rayqueue.config.settings import size_text
+from rayqueue.common.config.settings import size_text
+from rayqueue.common.network.addresses import format_address
+from rayqueue.common.util.commands import advised
 from rayqueue.errors import RayQueueError
-from rayqueue.net.addresses import format_address
 
 if TYPE_CHECKING:
     from rayqueue.cluster import QuorumRecovery

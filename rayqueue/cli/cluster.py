@@ -13,7 +13,6 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rayqueue._internal.commands import advised, command_line, name_argument, quote
 from rayqueue.cli import output
 from rayqueue.cli.offsets import parse_datetime
 from rayqueue.cli.options import (
@@ -27,13 +26,14 @@ from rayqueue.cli.options import (
     parsed_by,
     unique,
 )
-from rayqueue.config.broker import default_data_dir
+from rayqueue.common.config.broker import default_data_dir
+from rayqueue.common.util.commands import advised, command_line, name_argument, quote
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError, RequestTimeout
 
 if TYPE_CHECKING:
     from rayqueue.cluster import Cluster
+    from rayqueue.server.cluster.options import ClusterOverview
     from rayqueue.server.controller.settings import RestoreMode
-    from rayqueue.server.options import ClusterOverview
 
 KAFKA_PORT = 9092
 OVERVIEW_TIMEOUT_S = 5.0
@@ -188,7 +188,7 @@ def start(
 
 def _print_started(cluster: Cluster, as_json: bool) -> None:
     from rayqueue.actors.deployment.lifecycle import wait_for_console
-    from rayqueue.ray_api import ray_session
+    from rayqueue.common.ray import ray_session
 
     try:
         with ray_session.attached():
@@ -344,8 +344,8 @@ def upgrade(cluster: str, finalize: bool, timeout: float, as_json: bool) -> None
     with show_progress():
         from rayqueue import cluster as api
         from rayqueue.actors.deployment import lifecycle
-        from rayqueue.protocol.features import THIS_RELEASE
-        from rayqueue.ray_api import lookup, ray_session
+        from rayqueue.common.protocol.features import THIS_RELEASE
+        from rayqueue.common.ray import lookup, ray_session
 
         with lookup.attached_to(cluster, ray_session.Needs.RAYQUEUE):
             if finalize:
@@ -404,8 +404,8 @@ def _shut_down(name: str, timeout_s: float, show: Callable[[dict[str, object], s
     from rayqueue import cluster as api
     from rayqueue.actors.deployment import lifecycle
     from rayqueue.actors.deployment.final_uploads import Outcome
-    from rayqueue.protocol.controller import TokenSource
-    from rayqueue.ray_api import lookup, named_actors, ray_session
+    from rayqueue.common.protocol.controller import TokenSource
+    from rayqueue.common.ray import lookup, named_actors, ray_session
 
     named_actors.check_cluster_name(name)
     lookup.select_instance(name)

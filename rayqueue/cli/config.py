@@ -17,8 +17,8 @@ from rayqueue.cli.options import (
     unique,
     yes_option,
 )
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.settings import Scope
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.settings import Scope
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, ConfigEntry

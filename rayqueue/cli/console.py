@@ -30,7 +30,7 @@ def console(cluster: str, no_browser: bool, login_url: bool) -> None:
     output.reserve_stdout()
     from rayqueue import cluster as api
     from rayqueue.client.network.discovery import discover
-    from rayqueue.config.clients import AdminConfig
+    from rayqueue.common.config.clients import AdminConfig
 
     running = api.connect(cluster)
     url = running.console_url
@@ -61,8 +61,8 @@ def request_login_path(url: str, token: str, ca_location: str | None) -> str:
     """
     import urllib.request
 
-    from rayqueue.net.tls import client_context
-    from rayqueue.security.token_proof import ticket_for
+    from rayqueue.common.network.tls import client_context
+    from rayqueue.common.security.token_proof import ticket_for
 
     # A proxy from the environment may not reach the cluster's network.
     https = urllib.request.HTTPSHandler(context=client_context(ca_location))

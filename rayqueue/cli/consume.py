@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rayqueue._internal.interrupts import deferred_interrupts
-from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.offsets import Position, parse_position
 from rayqueue.cli.options import ConnectionOptions, connection_options, parsed_by
 from rayqueue.cli.record_options import decoding_options, template_option
+from rayqueue.common.util.interrupts import deferred_interrupts
+from rayqueue.common.util.progress import progress_bar
 from rayqueue.errors import UnknownTopicOrPartition
 from rayqueue.types import TopicPartition, Watermarks
 
@@ -26,8 +26,8 @@ if TYPE_CHECKING:
     from rayqueue.cli.export_writers import LineWriter, TableWriter
     from rayqueue.cli.formatting import Template
     from rayqueue.consumer import Consumer
-    from rayqueue.data.connection import MetadataClient
-    from rayqueue.data.record_consumer import RecordConsumer
+    from rayqueue.pipelines.datasets.connection import MetadataClient
+    from rayqueue.pipelines.datasets.record_consumer import RecordConsumer
 
 MAX_BATCH_RECORDS = 10_000
 
@@ -162,9 +162,9 @@ def consume(
     from rayqueue.cli.formatting import choose_formatter
     from rayqueue.client.consumer.options import NEAREST_OFFSET
     from rayqueue.client.conversion.record_layout import RecordLayout, RecordLayoutWithTypes
-    from rayqueue.config.clients import AdminConfig
-    from rayqueue.data.connection import MetadataClient
-    from rayqueue.data.record_consumer import RecordConsumer
+    from rayqueue.common.config.clients import AdminConfig
+    from rayqueue.pipelines.datasets.connection import MetadataClient
+    from rayqueue.pipelines.datasets.record_consumer import RecordConsumer
 
     consumer_settings = {**settings, **decoding, "client.id": "rayqueue-cli", "isolation.level": isolation_level}
     consumer_settings["auto.offset.reset"] = {"start": "earliest", "end": "latest"}.get(position.kind, "none")

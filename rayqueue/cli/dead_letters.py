@@ -7,17 +7,17 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rayqueue._internal.error_text import printable
-from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
-from rayqueue.config.settings import size_text
+from rayqueue.common.config.settings import size_text
+from rayqueue.common.health.stages import replay_advice
+from rayqueue.common.util.error_text import printable
+from rayqueue.common.util.progress import progress_bar
 from rayqueue.errors import StageNotFound
-from rayqueue.health.stages import replay_advice
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, DeadLetter
-    from rayqueue.health.stages import StageStatus
+    from rayqueue.common.health.stages import StageStatus
 
 PREVIEW_CHARACTERS = 60
 ERROR_CHARACTERS = 120

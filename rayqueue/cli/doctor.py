@@ -20,16 +20,16 @@ from typing import TYPE_CHECKING
 import click
 
 import rayqueue
-from rayqueue._internal.commands import advised
-from rayqueue._internal.dependencies import RAY
-from rayqueue._internal.error_text import first_line, printable
-from rayqueue._internal.file_locks import is_locked
-from rayqueue._internal.text_files import decode_text
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
 from rayqueue.cli.output import count_text
-from rayqueue.config.broker import default_data_dir
-from rayqueue.config.settings import size_text
+from rayqueue.common.config.broker import default_data_dir
+from rayqueue.common.config.settings import size_text
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.dependencies import RAY
+from rayqueue.common.util.error_text import first_line, printable
+from rayqueue.common.util.file_locks import is_locked
+from rayqueue.common.util.text_files import decode_text
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
@@ -39,12 +39,12 @@ from rayqueue.errors import (
     RayQueueError,
     UnsupportedVersion,
 )
-from rayqueue.server.data_files import check_data_dir
+from rayqueue.server.storage.data_files import check_data_dir
 
 if TYPE_CHECKING:
     from rayqueue.actors.deployment.nodes import NodeReport
     from rayqueue.admin import AdminClient
-    from rayqueue.health.status import ClusterStatus
+    from rayqueue.common.health.status import ClusterStatus
 
 OK = "ok"
 WARN = "warn"
@@ -163,7 +163,7 @@ def _check_ray(name: str) -> Iterator[Check]:
         yield Check("Ray", FAIL, "not installed", problem)
         return
     from rayqueue.actors.deployment import lifecycle
-    from rayqueue.ray_api import lookup, ray_session
+    from rayqueue.common.ray import lookup, ray_session
 
     lookup.select_instance(name)
     try:
@@ -194,7 +194,7 @@ def _check_ray(name: str) -> Iterator[Check]:
 
 def _check_uv() -> Iterator[Check]:
     """Check that Ray can run the user's code under `uv run`. The cluster itself does not depend on that."""
-    from rayqueue.ray_api import environments, private, ray_session
+    from rayqueue.common.ray import environments, private, ray_session
 
     if not private.is_uv_hook_active():
         return
@@ -230,7 +230,7 @@ def _relative_paths_out_of_project() -> list[str]:
 
 def _check_private_api() -> list[Check]:
     """Check that the installed Ray has the private names that rayqueue uses. Ray does not have to be running."""
-    from rayqueue.ray_api import private
+    from rayqueue.common.ray import private
 
     for library in private.LIBRARIES:
         with suppress(ImportError):  # A library whose extra is not installed has no guarantee to lose.
@@ -400,7 +400,7 @@ def _check_checksums() -> Check:
 
 def _check_local_codec() -> Check:
     try:
-        from rayqueue.format import codec
+        from rayqueue.common.format import codec
     except ConfigError as error:
         return Check("local codec", FAIL, str(error))
     if codec.NAME == "plain":

@@ -33,7 +33,7 @@ def choose_format(requested: str | None, path: Path | None, has_template: bool) 
     requested = "text" if has_template else requested
     if path is None:
         return ExportFormat(requested or "text")
-    from rayqueue.ingest.formats.options import format_of, split_suffixes  # The readers take time to import.
+    from rayqueue.pipelines.sources.formats.options import format_of, split_suffixes  # The readers take time to import.
 
     suffix, compression = split_suffixes(path.name)
     file_format = format_of(path.name)

@@ -11,16 +11,16 @@ from typing import IO
 import click
 import pyarrow as pa
 
-from rayqueue._internal.file_modes import FILE_MODE, open_private
-from rayqueue._internal.files import sync_descriptor, sync_path
-from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.cli import output
 from rayqueue.cli.export_formats import ExportFormat, compress, numbered
 from rayqueue.cli.formatting import Formatter, format_table
+from rayqueue.client.record_text.csv_records import csv_header, table_csv_lines
+from rayqueue.client.record_text.exported_records import ParquetExport
+from rayqueue.client.record_text.printed_records import Record
+from rayqueue.common.util.file_modes import FILE_MODE, open_private
+from rayqueue.common.util.files import sync_descriptor, sync_path
+from rayqueue.common.util.interrupts import deferred_interrupts
 from rayqueue.errors import RayQueueError, SchemaMismatch
-from rayqueue.record_text.csv_records import csv_header, table_csv_lines
-from rayqueue.record_text.exported_records import ParquetExport
-from rayqueue.record_text.printed_records import Record
 
 
 def is_stream(path: Path) -> bool:
@@ -51,7 +51,7 @@ class LineWriter:
             self._write(b"")  # An empty file would not be valid for the codec.
 
     def _check_last_line(self, path: Path) -> None:
-        from rayqueue.ingest.formats.streams import InputFile, UnreadableFile
+        from rayqueue.pipelines.sources.formats.streams import InputFile, UnreadableFile
 
         if not path.is_file() or not (size := path.stat().st_size):
             return

@@ -9,10 +9,10 @@ from typing import Any
 import click
 import pyarrow as pa
 
-from rayqueue._control_characters import escape_controls, escape_controls_in_json
 from rayqueue.cli.options import unescape
-from rayqueue.format.json.json_columns import encode_json
-from rayqueue.record_text.printed_records import Record, format_json, json_fields, table_records, whole_values
+from rayqueue.client.record_text.printed_records import Record, format_json, json_fields, table_records, whole_values
+from rayqueue.common.format.json.json_columns import encode_json
+from rayqueue.common.text.control_characters import escape_controls, escape_controls_in_json
 
 Formatter = Callable[[Record], bytes]
 

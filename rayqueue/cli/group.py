@@ -7,7 +7,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
 from rayqueue.cli.dead_letters import list_dead_letters, resend
 from rayqueue.cli.offsets import parse_position
@@ -22,6 +21,7 @@ from rayqueue.cli.options import (
     unique,
     yes_option,
 )
+from rayqueue.common.util.error_text import printable
 from rayqueue.errors import GroupNotFound
 
 if TYPE_CHECKING:

@@ -11,10 +11,6 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
-from rayqueue._internal.commands import advised
-from rayqueue._internal.dependencies import RAY
-from rayqueue._internal.error_text import printable
-from rayqueue._internal.text_files import decode_text
 from rayqueue.cli import output
 from rayqueue.cli.options import (
     ConnectionOptions,
@@ -25,11 +21,15 @@ from rayqueue.cli.options import (
     reader_option,
     yes_option,
 )
-from rayqueue.config.settings import size_text
+from rayqueue.common.config.settings import size_text
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.dependencies import RAY
+from rayqueue.common.util.error_text import printable
+from rayqueue.common.util.text_files import decode_text
 
 if TYPE_CHECKING:
-    from rayqueue.health.stages import StageStatus
-    from rayqueue.stage.api import Stage
+    from rayqueue.common.health.stages import StageStatus
+    from rayqueue.pipelines.stages.api import Stage
 
 # The progress goes to a log file at this interval, and to a terminal with each status.
 LOG_INTERVAL_S = 10.0
@@ -237,8 +237,8 @@ def _deploy(deployment: _Deployment, function: str, origin: str, topic: str, **a
     RAY.named("A source").require()
     output.reserve_stdout()
     import rayqueue
-    from rayqueue.ingest.deployment import default_name
-    from rayqueue.ray_api import ray_session
+    from rayqueue.common.ray import ray_session
+    from rayqueue.pipelines.sources.deployment import default_name
 
     settings = {name: value for name, value in deployment.connection.settings().items() if value is not None}
     if deployment.once:
@@ -333,7 +333,7 @@ def list_files(name: str, shows_all: bool, as_json: bool, connection: Connection
     \b
         rayqueue ingest list rides.source
     """
-    from rayqueue.protocol.ledger import FileState
+    from rayqueue.common.protocol.ledger import FileState
 
     with connection.admin() as admin:
         found = admin.list_files(name, get_args(FileState) if shows_all else None)

@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import pyarrow as pa
 
-from rayqueue._internal.commands import advised
 from rayqueue.cli.inputs import Chunk, LineChunk, TableChunk, with_option_syntax
 from rayqueue.cli.json_input import (
     can_hide_record,
@@ -24,17 +23,18 @@ from rayqueue.cli.json_input import (
 )
 from rayqueue.client.conversion.record_layout import KEY, USER_COLUMNS
 from rayqueue.client.conversion.tables import DEFAULT_TABLE_SCHEMA, LEADING_COLUMNS
+from rayqueue.client.record_text.input_records import Headers, InputRecord, RecordConverter
+from rayqueue.client.record_text.printed_records import table_records
+from rayqueue.client.record_text.saved_records import SavedRecords
+from rayqueue.common.format.json.json_columns import InvalidJson
+from rayqueue.common.format.schema.log_schema import LogSchema, MetadataColumns
+from rayqueue.common.format.schema.schemas import HEADERS_TYPE
+from rayqueue.common.util.commands import advised
 from rayqueue.errors import InvalidRecord, RecordTooLarge, SchemaMismatch, SerializationError
-from rayqueue.format.json.json_columns import InvalidJson
-from rayqueue.format.schema.log_schema import LogSchema, MetadataColumns
-from rayqueue.format.schema.schemas import HEADERS_TYPE
-from rayqueue.ingest.formats import UnfitRows, UnknownFields, UnreadableFile
-from rayqueue.ingest.formats.json_limits import MAX_JSON_DEPTH, JsonTooComplex, check_json_limits
-from rayqueue.ingest.formats.json_rows import declared_times, explain_invalid_json, respell_object
-from rayqueue.ingest.formats.names import known_names, match_names
-from rayqueue.record_text.input_records import Headers, InputRecord, RecordConverter
-from rayqueue.record_text.printed_records import table_records
-from rayqueue.record_text.saved_records import SavedRecords
+from rayqueue.pipelines.sources.formats import UnfitRows, UnknownFields, UnreadableFile
+from rayqueue.pipelines.sources.formats.json_limits import MAX_JSON_DEPTH, JsonTooComplex, check_json_limits
+from rayqueue.pipelines.sources.formats.json_rows import declared_times, explain_invalid_json, respell_object
+from rayqueue.pipelines.sources.formats.names import known_names, match_names
 
 if TYPE_CHECKING:
     from rayqueue.client.producer.topic import ProducerTopic

@@ -20,15 +20,15 @@ import click
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue._internal.files import storage_errors
-from rayqueue.config.settings import size_text
-from rayqueue.config.topic import MAX_RECORD_BYTES
+from rayqueue.common.config.settings import size_text
+from rayqueue.common.config.topic import MAX_RECORD_BYTES
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.util.files import storage_errors
 from rayqueue.errors import RecordTooLarge, SerializationError
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.ingest.formats import FileReader, UnreadableFile, check_options, open_reader
-from rayqueue.ingest.formats.json_rows import JsonReader
-from rayqueue.ingest.formats.options import format_of, split_suffixes
-from rayqueue.ingest.formats.reader import records_of
+from rayqueue.pipelines.sources.formats import FileReader, UnreadableFile, check_options, open_reader
+from rayqueue.pipelines.sources.formats.json_rows import JsonReader
+from rayqueue.pipelines.sources.formats.options import format_of, split_suffixes
+from rayqueue.pipelines.sources.formats.reader import records_of
 
 READ_BYTES = 1 << 20
 # The time between two checks of the unacknowledged records while the command waits for input.

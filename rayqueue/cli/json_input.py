@@ -9,10 +9,10 @@ from typing import Any
 
 import msgspec
 
+from rayqueue.client.record_text.input_records import InputRecord, Origin
+from rayqueue.common.format.json.json_syntax import explain_syntax_error
 from rayqueue.errors import SerializationError
-from rayqueue.format.json.json_syntax import explain_syntax_error
-from rayqueue.ingest.formats.json_limits import JsonTooComplex, check_json_limits
-from rayqueue.record_text.input_records import InputRecord, Origin
+from rayqueue.pipelines.sources.formats.json_limits import JsonTooComplex, check_json_limits
 
 
 class _PrintedRecord(msgspec.Struct, forbid_unknown_fields=True):

@@ -11,20 +11,20 @@ import click
 import msgspec
 import pyarrow as pa
 
-from rayqueue._internal.commands import advised
-from rayqueue._internal.progress import delayed_progress_bar
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.conversion.record_layout import RecordLayoutWithTypes
 from rayqueue.client.conversion.tables import TopicLayout
-from rayqueue.data.connection import connect
-from rayqueue.data.latest import LatestQuery, LatestReader, find_latest
-from rayqueue.data.reader import RangeReader
-from rayqueue.data.topic_range import Slice, TopicRange, resolve_range
+from rayqueue.client.record_text.printed_records import printed_keys
+from rayqueue.common.format.json.json_columns import encode_json
+from rayqueue.common.format.schema.column_types import UUID
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.progress import delayed_progress_bar
 from rayqueue.errors import AmbiguousKey, RangeChanged
-from rayqueue.format.json.json_columns import encode_json
-from rayqueue.format.schema.column_types import UUID
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.record_text.printed_records import printed_keys
+from rayqueue.pipelines.datasets.connection import connect
+from rayqueue.pipelines.datasets.latest import LatestQuery, LatestReader, find_latest
+from rayqueue.pipelines.datasets.reader import RangeReader
+from rayqueue.pipelines.datasets.topic_range import Slice, TopicRange, resolve_range
 from rayqueue.tables.keys import canonical_key, keys_of
 
 _WHOLE_RECORDS = ConsumerOptions(create_layout=RecordLayoutWithTypes, reads_leaders=True)

@@ -15,22 +15,22 @@ from typing import TYPE_CHECKING, Any
 import click
 import msgspec
 
-from rayqueue._internal.file_locks import FileLock
-from rayqueue._internal.files import OsFiles, storage_errors
-from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import confirm, json_option, parsed_by, yes_option
 from rayqueue.cli.record_options import parse_format
-from rayqueue.config.settings import size_text
+from rayqueue.common.config.settings import size_text
+from rayqueue.common.util.file_locks import FileLock
+from rayqueue.common.util.files import OsFiles, storage_errors
+from rayqueue.common.util.progress import progress_bar
 from rayqueue.errors import StorageError
-from rayqueue.server.data_files import check_data_dir
+from rayqueue.server.storage.data_files import check_data_dir
 
 if TYPE_CHECKING:  # These modules import Arrow, which would slow down every other command.
     import pyarrow as pa
 
     from rayqueue.cli.formatting import Template
-    from rayqueue.format.batch_header import BatchHeader
-    from rayqueue.record_text.printed_records import Record
+    from rayqueue.client.record_text.printed_records import Record
+    from rayqueue.common.format.batch_header import BatchHeader
     from rayqueue.server.storage.inspection import DumpedBatch, Problem, SalvagePlan, SegmentReport
 
 
@@ -172,7 +172,7 @@ def _from_offset(batches: Iterable[DumpedBatch | Problem], offset: int) -> Itera
 
 def _aborted_batches(batches: Iterable[DumpedBatch | Problem]) -> set[tuple[str, int]]:
     """Return the file and the position of each batch in a log whose transaction ends with an abort marker."""
-    from rayqueue.format.batch_header import ABORT_MARKER, CONTROL_BATCH, TRANSACTIONAL
+    from rayqueue.common.format.batch_header import ABORT_MARKER, CONTROL_BATCH, TRANSACTIONAL
     from rayqueue.server.storage.inspection import Problem
 
     aborted: set[tuple[str, int]] = set()
@@ -189,8 +189,8 @@ def _aborted_batches(batches: Iterable[DumpedBatch | Problem]) -> set[tuple[str,
 
 
 def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
-    from rayqueue.format.batch_header import ABORT_MARKER, CONTROL_BATCH, TRANSACTIONAL
-    from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
+    from rayqueue.common.format.batch_header import ABORT_MARKER, CONTROL_BATCH, TRANSACTIONAL
+    from rayqueue.common.format.schema.log_schema import UNTYPED_SCHEMA
 
     header = batch.header
     marker = None
@@ -235,9 +235,9 @@ def _batch_records(batch: DumpedBatch) -> Iterator[Record]:
     import pyarrow as pa
 
     from rayqueue.client.conversion.tables import DEFAULT_TABLE_SCHEMA, LEADING_COLUMNS
-    from rayqueue.format.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
-    from rayqueue.format.schema.log_schema import timestamp_position
-    from rayqueue.record_text.printed_records import table_records
+    from rayqueue.client.record_text.printed_records import table_records
+    from rayqueue.common.format.batch_header import LOG_APPEND_TIME, SPARSE_BATCH
+    from rayqueue.common.format.schema.log_schema import timestamp_position
 
     table = pa.Table.from_batches([batch.rows])
     header = batch.header
@@ -273,8 +273,8 @@ def _typed_records(
     import pyarrow as pa
 
     from rayqueue.client.conversion.record_layout import TOMBSTONE, record_schema
-    from rayqueue.format.schema.log_schema import MetadataColumns
-    from rayqueue.record_text.printed_records import table_records
+    from rayqueue.client.record_text.printed_records import table_records
+    from rayqueue.common.format.schema.log_schema import MetadataColumns
 
     count = stored.num_rows
     columns = stored.select(range(user_columns))
@@ -503,7 +503,7 @@ def _find_logs(path: Path) -> list[Path]:
 
     If there are no logs, the path itself is returned, so that reading it reports the error.
     """
-    from rayqueue.format.log.checkpoint import CHECKPOINT_FILE
+    from rayqueue.common.format.log.checkpoint import CHECKPOINT_FILE
 
     check_data_dir(path)
     if not path.is_dir() or _segments(path):

@@ -14,11 +14,6 @@ from typing import Any, NoReturn
 import click
 
 import rayqueue
-from rayqueue._control_characters import escape_controls
-from rayqueue._excerpts import excerpt
-from rayqueue._internal.commands import advised
-from rayqueue._internal.dependencies import RAY
-from rayqueue._internal.log_text import LogFormatter
 from rayqueue.cli import output
 from rayqueue.cli.acl import acl_commands
 from rayqueue.cli.backup import backup_commands
@@ -41,7 +36,12 @@ from rayqueue.cli.subject import subject_commands
 from rayqueue.cli.topic import topic_commands
 from rayqueue.cli.transaction import transaction_commands
 from rayqueue.cli.user import user_commands
-from rayqueue.config.settings import CONFIG_CLASSES
+from rayqueue.common.config.settings import CONFIG_CLASSES
+from rayqueue.common.text.control_characters import escape_controls
+from rayqueue.common.text.excerpts import excerpt
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.dependencies import RAY
+from rayqueue.common.util.log_text import LogFormatter
 from rayqueue.errors import RayQueueError
 
 # Commands and options of Ray, kcat, rpk and the Kafka tools that have another name here.

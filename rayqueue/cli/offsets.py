@@ -12,7 +12,7 @@ import click
 
 from rayqueue.cli import output
 from rayqueue.client.arguments import epoch_ms
-from rayqueue.config.settings import parse_duration
+from rayqueue.common.config.settings import parse_duration
 from rayqueue.errors import OffsetOutOfRange
 from rayqueue.types import TopicPartition, Watermarks
 

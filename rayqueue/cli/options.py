@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from rayqueue._control_characters import escape_controls
-from rayqueue._internal.commands import DEFAULT_CLUSTER
 from rayqueue.cli import output
-from rayqueue.config.settings import parse_duration, parse_size
+from rayqueue.common.config.settings import parse_duration, parse_size
+from rayqueue.common.network.addresses import format_address, parse_addresses
+from rayqueue.common.security.sasl import MECHANISMS
+from rayqueue.common.text.control_characters import escape_controls
+from rayqueue.common.util.commands import DEFAULT_CLUSTER
 from rayqueue.errors import BrokerNotAvailable
-from rayqueue.net.addresses import format_address, parse_addresses
-from rayqueue.security.sasl import MECHANISMS
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
-    from rayqueue.health.status import ClusterStatus
+    from rayqueue.common.health.status import ClusterStatus
 
 
 PROBE_TIMEOUT_S = 1.0
@@ -97,7 +97,7 @@ class ConnectionOptions:
         from rayqueue.client.admin.cluster import describe_servers
         from rayqueue.client.admin.core import AdminCore
         from rayqueue.client.network.drivers import BlockingDriver
-        from rayqueue.config.clients import AdminConfig
+        from rayqueue.common.config.clients import AdminConfig
 
         with closing(BlockingDriver(AdminConfig.parse(self.settings()), "rayqueue-cli")) as driver:
             core = AdminCore(driver.metadata)

@@ -15,9 +15,9 @@ from typing import IO, Any
 
 import click
 
-from rayqueue._control_characters import escape_controls
-from rayqueue._internal.commands import for_cluster, words_and_commands
-from rayqueue._internal.error_text import printable
+from rayqueue.common.text.control_characters import escape_controls
+from rayqueue.common.util.commands import for_cluster, words_and_commands
+from rayqueue.common.util.error_text import printable
 
 _CLUSTER_KEY = "rayqueue.cluster"
 _RESULT_COLORS = {"ok": "green", "warn": "yellow", "fail": "red"}

@@ -11,8 +11,6 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rayqueue._internal.commands import advised, command_line, quote
-from rayqueue._internal.progress import progress_bar
 from rayqueue.cli import output
 from rayqueue.cli.options import (
     ConnectionOptions,
@@ -22,11 +20,13 @@ from rayqueue.cli.options import (
     reader_option,
     unescape,
 )
+from rayqueue.common.util.commands import advised, command_line, quote
+from rayqueue.common.util.progress import progress_bar
 from rayqueue.errors import UnknownTopicOrPartition
 
 if TYPE_CHECKING:
     from rayqueue.cli.inputs import Chunk, Input
-    from rayqueue.protocol.controller import TopicInfo
+    from rayqueue.common.protocol.controller import TopicInfo
 
 # How long to wait for the records that were already sent, after an error or Ctrl-C.
 CLOSE_TIMEOUT_S = 5.0
@@ -150,11 +150,11 @@ def produce(
     from rayqueue.cli.inputs import Input
     from rayqueue.cli.senders import RecordSender, Sender, TableSender
     from rayqueue.client.network.metadata import unknown_partition
-    from rayqueue.config.clients import AdminConfig
-    from rayqueue.data.connection import MetadataClient
-    from rayqueue.format.schema.log_schema import LogSchema
+    from rayqueue.client.record_text.saved_records import SavedRecords
+    from rayqueue.common.config.clients import AdminConfig
+    from rayqueue.common.format.schema.log_schema import LogSchema
+    from rayqueue.pipelines.datasets.connection import MetadataClient
     from rayqueue.producer import InternalProducer
-    from rayqueue.record_text.saved_records import SavedRecords
 
     selected = None if columns is None else columns.split(",")
     inputs = [Input.choose(file, input_format, reader_options, selected) for file in files or ["-"]]

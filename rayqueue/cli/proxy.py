@@ -6,10 +6,10 @@ from typing import Any
 
 import click
 
-from rayqueue._internal.commands import quote
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, examples, json_option
-from rayqueue.config.listeners import PORT_MAX
+from rayqueue.common.config.listeners import PORT_MAX
+from rayqueue.common.util.commands import quote
 
 
 @click.command(

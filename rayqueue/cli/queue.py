@@ -18,7 +18,7 @@ from rayqueue.cli.options import (
     json_option,
     yes_option,
 )
-from rayqueue.config.topic import ITEM_FORMATS
+from rayqueue.common.config.topic import ITEM_FORMATS
 from rayqueue.errors import TopicAlreadyExists
 
 if TYPE_CHECKING:

@@ -13,7 +13,7 @@ from rayqueue.cli.options import (
     parse_rate,
     yes_option,
 )
-from rayqueue.config.settings import size_text
+from rayqueue.common.config.settings import size_text
 
 _user_option = click.option("--user", metavar="USER", help="A user, or * for a default that applies to each user.")
 _client_option = click.option(

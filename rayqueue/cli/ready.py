@@ -10,8 +10,8 @@ import click
 
 from rayqueue.cli import output
 from rayqueue.cli.options import PROBE_TIMEOUT_S, ConnectionOptions, DurationType, connection_options, json_option
+from rayqueue.common.network.addresses import parse_addresses
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RayQueueError
-from rayqueue.net.addresses import parse_addresses
 
 
 @click.command()
@@ -85,7 +85,7 @@ def _obstacles(connection: ConnectionOptions, timeout_s: float) -> list[str]:
 
 def _attach_to_ray(name: str) -> None:
     """Connect to Ray. If that fails, brokers may still be running, so the error must not be `ClusterNotRunning`."""
-    from rayqueue.ray_api import lookup, ray_session
+    from rayqueue.common.ray import lookup, ray_session
 
     lookup.select_instance(name)
     try:

@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from rayqueue._internal.clock import utc_text
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
-from rayqueue.config.settings import size_text
+from rayqueue.common.config.settings import size_text
+from rayqueue.common.util.clock import utc_text
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
 
 if TYPE_CHECKING:

@@ -14,13 +14,13 @@ from rayqueue.cli.input_parsers import InvalidRow, convert_rows, exported_column
 from rayqueue.cli.inputs import Input, LineChunk, Places, TableChunk, with_option_syntax
 from rayqueue.cli.json_input import check_limits, is_printed_record, parse_record
 from rayqueue.client.conversion.schema_inference import Proposal, infer_schema
+from rayqueue.common.format.json.json_columns import InvalidJson
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.format.schema.schemas import opaque_columns, serialize_schema
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.json.json_columns import InvalidJson
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.format.schema.schemas import opaque_columns, serialize_schema
-from rayqueue.ingest.formats import SchemaInference, UnreadableFile
-from rayqueue.ingest.formats.json_limits import MAX_JSON_DEPTH
+from rayqueue.pipelines.sources.formats import SchemaInference, UnreadableFile
+from rayqueue.pipelines.sources.formats.json_limits import MAX_JSON_DEPTH
 
 # A pipe may never end, so only this much of it is used to infer a schema.
 MAX_SAMPLES = 100_000

@@ -22,7 +22,7 @@ def read_schema_options(text: str | None, path: str | None) -> pa.Schema | None:
     if text is not None and path is not None:
         raise click.UsageError("--schema cannot be used with --schema-file.")
     from rayqueue.cli.schema_file import read_schema_file
-    from rayqueue.format.schema.type_text import parse_schema
+    from rayqueue.common.format.schema.type_text import parse_schema
 
     if text is not None:
         return parse_schema(text)
@@ -31,7 +31,7 @@ def read_schema_options(text: str | None, path: str | None) -> pa.Schema | None:
 
 def print_columns(columns: pa.Schema, key_column: str | None) -> None:
     """Print the columns of a typed topic as a table."""
-    from rayqueue.format.schema.column_types import ColumnType
+    from rayqueue.common.format.schema.column_types import ColumnType
 
     rows = [
         (field.name, ColumnType(field), "yes" if field.nullable else "no", "yes" if field.name == key_column else "")

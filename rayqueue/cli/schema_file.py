@@ -7,15 +7,15 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue._internal.text_files import decode_text
 from rayqueue.client.conversion.record_layout import topic_columns
 from rayqueue.client.conversion.tables import LEADING_COLUMNS
+from rayqueue.client.record_text.exported_records import declared_field
+from rayqueue.common.format.json.json_syntax import advice_at
+from rayqueue.common.format.schema.log_schema import MetadataColumns
+from rayqueue.common.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.common.format.schema.type_text import parse_type
+from rayqueue.common.util.text_files import decode_text
 from rayqueue.errors import ConfigError
-from rayqueue.format.json.json_syntax import advice_at
-from rayqueue.format.schema.log_schema import MetadataColumns
-from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
-from rayqueue.format.schema.type_text import parse_type
-from rayqueue.record_text.exported_records import declared_field
 
 
 def read_schema_file(path: str) -> pa.Schema | None:

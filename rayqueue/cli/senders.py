@@ -12,15 +12,15 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from rayqueue._internal.files import storage_errors
 from rayqueue.cli import output
 from rayqueue.cli.input_parsers import ChunkConverter, InvalidRow, RecordOptions, StoredRows, parse_records
 from rayqueue.cli.inputs import Chunk, LineChunk, Places
 from rayqueue.client.producer.batches import BatchSlice
 from rayqueue.client.producer.futures import BatchFuture, RecordFuture, slice_of_each_row, spans_of
 from rayqueue.client.producer.topic import ProducerTopic
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.util.files import storage_errors
 from rayqueue.errors import DeliveryTimeout, RayQueueError, RecordTooLarge, SchemaMismatch, SerializationError
-from rayqueue.format.schema.log_schema import LogSchema
 from rayqueue.producer import InternalProducer
 
 # The maximum number of unchecked futures. The producer's buffer limits the number of bytes.

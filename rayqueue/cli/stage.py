@@ -11,9 +11,6 @@ from typing import TYPE_CHECKING
 import click
 from click.core import ParameterSource
 
-from rayqueue._internal.commands import advised
-from rayqueue._internal.dependencies import RAY
-from rayqueue._internal.error_text import printable
 from rayqueue.cli import output
 from rayqueue.cli.dead_letters import list_dead_letters, resend
 from rayqueue.cli.offsets import parse_datetime
@@ -26,14 +23,17 @@ from rayqueue.cli.options import (
     parsed_by,
     yes_option,
 )
+from rayqueue.common.protocol.offset_ranges import OffsetRanges, count_offsets
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.dependencies import RAY
+from rayqueue.common.util.error_text import printable
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound
-from rayqueue.protocol.offset_ranges import OffsetRanges, count_offsets
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
     from rayqueue.client.admin.descriptions import GroupDescription
-    from rayqueue.health.stages import StageStatus
-    from rayqueue.stage.control.worker_logs import WorkerLog
+    from rayqueue.common.health.stages import StageStatus
+    from rayqueue.pipelines.stages.control.worker_logs import WorkerLog
 
 STOP_TIMEOUT_S = 60
 INTERRUPT_NOTE = "The command was interrupted, but the stage may still stop. Run the command again to continue."
@@ -81,7 +81,7 @@ def list_stages(as_json: bool, connection: ConnectionOptions) -> None:
 
 
 def _print_stages(stages: Sequence[StageStatus]) -> None:
-    from rayqueue.health.stages import activity_cells
+    from rayqueue.common.health.stages import activity_cells
 
     numeric = ("WORKERS", "LAG", "IN", "OUT", "DEAD-LETTERS", "BUSY", "BATCH")
     has_versions = any(stage.version for stage in stages)
@@ -214,7 +214,7 @@ def _print_advice(
 ) -> None:
     """Print the finding and the notes of `rayqueue status`, without the reason and the error that are shown above."""
     from rayqueue.client.admin.group_findings import stage_finding, stage_problem
-    from rayqueue.health.stages import stage_notes
+    from rayqueue.common.health.stages import stage_notes
 
     problem = stage_problem(stage, group, stages)
     # A paused stage has a reason only if it cannot be resumed, and its note must not advise that.
@@ -261,8 +261,8 @@ def logs(name: str, lines: int, ended: int, as_json: bool, connection: Connectio
     """
     RAY.require()
     output.reserve_stdout()
-    from rayqueue.ray_api import ray_session
-    from rayqueue.stage.control.worker_logs import find_workers, read_logs
+    from rayqueue.common.ray import ray_session
+    from rayqueue.pipelines.stages.control.worker_logs import find_workers, read_logs
 
     cluster_id = _find_cluster_id(connection)
     with ray_session.attached():
@@ -587,7 +587,7 @@ def _stop_through_ray(name: str, timeout_s: float) -> StageStatus | None:
         return None
     output.reserve_stdout()
     import rayqueue
-    from rayqueue.ray_api import ray_session
+    from rayqueue.common.ray import ray_session
 
     try:
         with ray_session.attached():
@@ -618,7 +618,7 @@ def delete(names: tuple[str, ...], yes: bool, as_json: bool, connection: Connect
         rayqueue stage delete embed
         rayqueue stage delete embed --yes
     """
-    from rayqueue.health.stages import release_warning
+    from rayqueue.common.health.stages import release_warning
 
     with connection.admin() as admin:
         if not yes:

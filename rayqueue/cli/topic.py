@@ -30,8 +30,8 @@ from rayqueue.cli.options import (
 from rayqueue.cli.produce import produce
 from rayqueue.cli.restore import list_stored, rebuild_manifests, restore
 from rayqueue.cli.schema import alter_schema, print_columns, read_schema_options, show_schema
-from rayqueue.config.names import dead_letter_queue_name
-from rayqueue.config.settings import INT64_MAX, size_text
+from rayqueue.common.config.names import dead_letter_queue_name
+from rayqueue.common.config.settings import INT64_MAX, size_text
 from rayqueue.errors import (
     InvalidReplicaAssignment,
     RayQueueError,
@@ -42,7 +42,7 @@ from rayqueue.errors import (
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient, PartitionDescription, PartitionReassignment, TopicDescription
-    from rayqueue.health.stages import StageStatus
+    from rayqueue.common.health.stages import StageStatus
     from rayqueue.types import TopicPartition
 
 REASSIGNMENT_POLL_S = 0.5
@@ -199,7 +199,7 @@ def create(
     else:
         columns = read_schema_options(schema, schema_file)
     if dry_run:
-        from rayqueue.format.schema.column_types import ColumnType
+        from rayqueue.common.format.schema.column_types import ColumnType
 
         output.write_json({column.name: str(ColumnType(column)) for column in columns or ()})
         return
@@ -254,7 +254,7 @@ def describe(names: tuple[str, ...], shows_all: bool, as_json: bool, connection:
         rayqueue topic describe clicks
         rayqueue topic describe clicks --json | jq .records
     """
-    from rayqueue.health.stages import topic_uses
+    from rayqueue.common.health.stages import topic_uses
 
     with connection.admin() as admin:
         topics = admin.describe_topics(names)
@@ -401,7 +401,7 @@ def _find_stages(admin: AdminClient) -> list[StageStatus] | None:
 
 
 def _print_stage_uses(admin: AdminClient, names: Iterable[str]) -> None:
-    from rayqueue.health.stages import topic_uses
+    from rayqueue.common.health.stages import topic_uses
 
     stages = _find_stages(admin) or []
     for name in names:

@@ -6,10 +6,10 @@ import sys
 
 import click
 
-from rayqueue._internal.commands import advised
-from rayqueue._internal.text_files import read_first_line
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.text_files import read_first_line
 
 _STANDARD_INPUT_HELP = "Read the password from the first line of standard input, instead of asking for it."
 

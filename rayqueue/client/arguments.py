@@ -11,13 +11,13 @@ from itertools import islice
 from numbers import Integral, Real
 from typing import Any, TypeVar
 
-from rayqueue._excerpts import quoted
-from rayqueue.config.environment import with_environment
-from rayqueue.config.names import check_no_address, check_topic_name
-from rayqueue.config.settings import INT64_MAX, merge, parse_duration, text
+from rayqueue.common.config.environment import with_environment
+from rayqueue.common.config.names import check_no_address, check_topic_name
+from rayqueue.common.config.settings import INT64_MAX, merge, parse_duration, text
+from rayqueue.common.protocol.api import MAX_LONG_LIST
+from rayqueue.common.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
+from rayqueue.common.text.excerpts import quoted
 from rayqueue.errors import ConfigError, OffsetOutOfRange, RayQueueError
-from rayqueue.protocol.api import MAX_LONG_LIST
-from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP
 from rayqueue.types import NO_OFFSET, OFFSET_BEGINNING, OFFSET_END, Duration, TopicPartition
 
 V = TypeVar("V")

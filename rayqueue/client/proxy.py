@@ -23,14 +23,14 @@ from typing import Any, cast
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.drivers import AsyncioDriver
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.config.clients import AdminConfig
+from rayqueue.common.config.clients import AdminConfig
+from rayqueue.common.network.addresses import format_addresses
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.network.socket_owner import is_same_user
+from rayqueue.common.protocol import tunnels as rpc
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.controller import Endpoint
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError
-from rayqueue.net.addresses import format_addresses
-from rayqueue.net.framing import Buffer
-from rayqueue.net.socket_owner import is_same_user
-from rayqueue.protocol import tunnels as rpc
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import Endpoint
 
 log = logging.getLogger("rayqueue.client")
 

@@ -9,11 +9,11 @@ from aiohttp import web
 
 from rayqueue.client.admin.descriptions import UserDescription
 from rayqueue.client.admin.settings import AffectedTopic
+from rayqueue.common.security.acls import WILDCARD, Acl, Operation, PatternType, PermissionType, ResourceType
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_id, read_query
 from rayqueue.console.listing import Listing, page_of, sort_rows
 from rayqueue.console.visitor import VISITOR, on_cluster, requires
-from rayqueue.security.acls import WILDCARD, Acl, Operation, PatternType, PermissionType, ResourceType
 
 MAX_LISTED_TOPICS = 20
 

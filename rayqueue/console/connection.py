@@ -12,8 +12,8 @@ from typing import cast
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from rayqueue.common.network.connection import receive_buffer
 from rayqueue.console.security import AUTHENTICATOR
-from rayqueue.net.connection import receive_buffer
 from rayqueue.server.network.admission import UnauthenticatedConnections
 from rayqueue.server.network.listener import Listener
 from rayqueue.server.network.memory import Charges, MemoryAccount

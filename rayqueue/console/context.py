@@ -10,12 +10,12 @@ from aiohttp import web
 
 from rayqueue import aio
 from rayqueue.client.admin.settings import AffectedTopic
+from rayqueue.common.metadata.records import Record
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.network.addresses import format_addresses
 from rayqueue.errors import BrokerNotAvailable, UnknownTopicOrPartition
-from rayqueue.metadata.records import Record
-from rayqueue.metadata.state import ClusterState
-from rayqueue.net.addresses import format_addresses
-from rayqueue.server.coordinator_client import MetadataListener
-from rayqueue.server.process import ServerProcess
+from rayqueue.server.cluster.coordinator_client import MetadataListener
+from rayqueue.server.cluster.process import ServerProcess
 
 CLIENT_ID = "rayqueue-console"
 TOPIC_WAIT_S = 0.2

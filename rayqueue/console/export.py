@@ -12,15 +12,15 @@ import pyarrow as pa
 from aiohttp import web
 
 from rayqueue.client.conversion.decoding import with_declared_types
+from rayqueue.client.record_text.csv_records import csv_header, csv_lines
+from rayqueue.client.record_text.exported_records import ParquetExport
+from rayqueue.client.record_text.printed_records import format_json
+from rayqueue.common.security.acls import Operation
 from rayqueue.console.http import read_query, write
 from rayqueue.console.reader import RecordSelection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import StorageLayout, small_slices
 from rayqueue.console.visitor import VISITOR, on_topic, requires
-from rayqueue.record_text.csv_records import csv_header, csv_lines
-from rayqueue.record_text.exported_records import ParquetExport
-from rayqueue.record_text.printed_records import format_json
-from rayqueue.security.acls import Operation
 
 Batches = Iterable[pa.RecordBatch]
 

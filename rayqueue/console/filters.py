@@ -14,11 +14,8 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue.console.records import TIMESTAMP, StorageLayout
-from rayqueue.data.period import ALL_TIMES, Period
-from rayqueue.errors import ConfigError
-from rayqueue.format.json.json_columns import InvalidJson, JsonRows, encode_json
-from rayqueue.format.schema.column_types import (
+from rayqueue.common.format.json.json_columns import InvalidJson, JsonRows, encode_json
+from rayqueue.common.format.schema.column_types import (
     UUID,
     ColumnType,
     boolean_array,
@@ -29,8 +26,11 @@ from rayqueue.format.schema.column_types import (
     list_lengths,
     validity,
 )
-from rayqueue.format.schema.fields import SchemaField
-from rayqueue.format.schema.schemas import binary_array
+from rayqueue.common.format.schema.fields import SchemaField
+from rayqueue.common.format.schema.schemas import binary_array
+from rayqueue.console.records import TIMESTAMP, StorageLayout
+from rayqueue.errors import ConfigError
+from rayqueue.pipelines.datasets.period import ALL_TIMES, Period
 
 Mask = npt.NDArray[np.bool_]
 ArrayTest = Callable[[pa.Array], Mask]

@@ -18,6 +18,12 @@ import pyarrow.compute as pc
 from aiohttp import web
 
 from rayqueue import aio
+from rayqueue.client.record_text.input_records import InputRecord, RecordConverter
+from rayqueue.common.format.json.json_columns import InvalidJson
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.metadata.responses import describe_topic
+from rayqueue.common.protocol.kafka.json_records import MAX_NULL_BYTES
+from rayqueue.common.security.acls import Operation
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.http import json_response, read_body, read_query, send_events
@@ -25,14 +31,8 @@ from rayqueue.console.reader import NonNegative, RecordSelection, TopicReader
 from rayqueue.console.reader_threads import READERS, ReaderThreads
 from rayqueue.console.records import TIMESTAMP, StorageLayout
 from rayqueue.console.visitor import VISITOR, on_topic, requires
-from rayqueue.data.topic_range import Slice
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.format.json.json_columns import InvalidJson
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.metadata.responses import describe_topic
-from rayqueue.protocol.kafka.json_records import MAX_NULL_BYTES
-from rayqueue.record_text.input_records import InputRecord, RecordConverter
-from rayqueue.security.acls import Operation
+from rayqueue.pipelines.datasets.topic_range import Slice
 
 Event = tuple[str, Any]
 Record = dict[str, Any]

@@ -17,19 +17,15 @@ from typing import Any, get_args
 from aiohttp import web
 from prometheus_client import Metric, generate_latest
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset, add_known
 from rayqueue.client.admin.group_findings import endangered_broker, stage_problem
 from rayqueue.client.admin.transactions import HANGING
-from rayqueue.console.sample import BrokerSample, Sample, TieringSample
-from rayqueue.console.visibility import visible_sample
-from rayqueue.console.visitor import on_cluster, requires
-from rayqueue.health.backup import BackupStatus
-from rayqueue.health.stages import StageState, StageStatus
-from rayqueue.health.status import PartitionStatus
-from rayqueue.net.addresses import format_address
-from rayqueue.protocol.groups import SHARE_GROUP
-from rayqueue.protocol.metrics import (
+from rayqueue.common.health.backup import BackupStatus
+from rayqueue.common.health.stages import StageState, StageStatus
+from rayqueue.common.health.status import PartitionStatus
+from rayqueue.common.network.addresses import format_address
+from rayqueue.common.protocol.groups import SHARE_GROUP
+from rayqueue.common.protocol.metrics import (
     BUCKETS_S,
     JOURNAL_FILL,
     KEPT_QUARANTINES,
@@ -42,8 +38,12 @@ from rayqueue.protocol.metrics import (
     ProcessMetrics,
     ReplicaMetrics,
 )
-from rayqueue.protocol.replica import LogDescription
-from rayqueue.security.acls import Operation
+from rayqueue.common.protocol.replica import LogDescription
+from rayqueue.common.security.acls import Operation
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.console.sample import BrokerSample, Sample, TieringSample
+from rayqueue.console.visibility import visible_sample
+from rayqueue.console.visitor import on_cluster, requires
 from rayqueue.server.network.rejections import MAX_TOPICS_PER_ERROR
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

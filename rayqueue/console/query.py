@@ -15,7 +15,8 @@ import sys
 import msgspec
 from aiohttp import web
 
-from rayqueue._internal.dependencies import QUERY
+from rayqueue.common.security.acls import Operation
+from rayqueue.common.util.dependencies import QUERY
 from rayqueue.console.http import json_response, read_body, read_query
 from rayqueue.console.query_source import QueryRequest
 from rayqueue.console.query_worker import MAX_ROWS, QueryFailure
@@ -23,7 +24,6 @@ from rayqueue.console.reader import RecordSelection
 from rayqueue.console.security import not_a_write
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import BrokerNotAvailable, ConfigError, from_code
-from rayqueue.security.acls import Operation
 from rayqueue.server.network.slots import UserSlots
 
 log = logging.getLogger(__name__)

@@ -12,9 +12,9 @@ import pyarrow as pa
 from rayqueue.console.reader import RecordSelection, SelectedRange, TopicReader
 from rayqueue.console.records import StorageLayout
 from rayqueue.console.sql_table import SqlTable
-from rayqueue.data.latest import LatestOffsets, LatestQuery, LatestReader, find_latest, reads_latest
-from rayqueue.data.table_source import sample_latest_columns
 from rayqueue.errors import AmbiguousKey, MissingKey, RangeChanged, RayQueueError
+from rayqueue.pipelines.datasets.latest import LatestOffsets, LatestQuery, LatestReader, find_latest, reads_latest
+from rayqueue.pipelines.datasets.table_source import sample_latest_columns
 
 _ALL_RECORDS = 'set Rows to "All records"'
 

@@ -20,12 +20,12 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import to_storage
+from rayqueue.common.format.json.json_columns import JsonRows, encode_json
+from rayqueue.common.format.schema.column_types import ColumnType
 from rayqueue.console.query_source import QueryRequest, RecordSource
 from rayqueue.console.records import preview_cell, small_slices
 from rayqueue.console.sql_table import quote
 from rayqueue.errors import ConfigError, RayQueueError, SchemaMismatch
-from rayqueue.format.json.json_columns import JsonRows, encode_json
-from rayqueue.format.schema.column_types import ColumnType
 
 MAX_ROWS = 1_000
 MAX_RESULT_BYTES = 8 << 20

@@ -17,14 +17,14 @@ from rayqueue.client.admin.queues import DeadLetterBacklog, locate_dead_letters
 from rayqueue.client.admin.subjects import describe_subject
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.network.metadata import PartitionQuery, unknown_partition
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.console.filters import RecordFilter
 from rayqueue.console.records import StorageLayout
-from rayqueue.data.period import Period
-from rayqueue.data.reader import RangeReader
-from rayqueue.data.topic_range import Slice, TopicRange, range_of
 from rayqueue.errors import AuthorizationError, SubjectNotFound, UnknownSchemaVersion
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.replica import EARLIEST_LOCAL_TIMESTAMP, EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.pipelines.datasets.period import Period
+from rayqueue.pipelines.datasets.reader import RangeReader
+from rayqueue.pipelines.datasets.topic_range import Slice, TopicRange, range_of
 from rayqueue.types import TopicPartition
 
 NonNegative = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]

@@ -14,10 +14,10 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.client.conversion.record_layout import USER_COLUMNS, RecordLayout
+from rayqueue.client.record_text.printed_records import Record, format_json, table_records
+from rayqueue.common.format.json.json_columns import MAX_CONVERSION_BYTES, JsonRows, encode_json
+from rayqueue.common.format.schema.column_types import ColumnType
 from rayqueue.errors import RecordTooLarge
-from rayqueue.format.json.json_columns import MAX_CONVERSION_BYTES, JsonRows, encode_json
-from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.record_text.printed_records import Record, format_json, table_records
 
 # The positions of the metadata columns in a batch.
 PARTITION = 1

@@ -14,18 +14,18 @@ from aiohttp import web
 
 from rayqueue.client.admin.schema_changes import SchemaEdit, plan_changes
 from rayqueue.client.conversion.schema_inference import propose_fields
+from rayqueue.common.format.schema.column_types import ColumnType
+from rayqueue.common.metadata.responses import describe_topic
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.security.acls import Operation
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response
 from rayqueue.console.reader import RecordSelection, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import PREVIEW_BYTES, StorageLayout, describe_bytes, small_slices
 from rayqueue.console.visitor import VISITOR, on_topic, requires
-from rayqueue.data.topic_range import Slice, TopicRange
 from rayqueue.errors import IncompatibleSchema, SchemaMismatch
-from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.metadata.responses import describe_topic
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.security.acls import Operation
+from rayqueue.pipelines.datasets.topic_range import Slice, TopicRange
 
 # A scan reads the newest records of the partitions in turns, until it reaches one of these limits.
 MAX_SCANNED_RECORDS = 1_000_000

@@ -17,11 +17,20 @@ import msgspec
 import pyarrow as pa
 from aiohttp import web
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue.client.conversion.decoding import with_declared_types
 from rayqueue.client.conversion.record_layout import HEADERS, RESCUED_ERROR, RESCUED_VALUE, TOMBSTONE
-from rayqueue.config.names import dead_letter_queue_name
-from rayqueue.config.topic import TopicConfig
+from rayqueue.common.config.names import dead_letter_queue_name
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.format.schema.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE
+from rayqueue.common.metadata.responses import describe_topic
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
+from rayqueue.common.protocol.replica import LATEST_TIMESTAMP
+from rayqueue.common.protocol.share import DEAD_LETTER_GROUP, DEAD_LETTER_TOPIC
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Action
+from rayqueue.common.util.clock import wall_ms
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body
 from rayqueue.console.messages import create_producer
@@ -31,17 +40,8 @@ from rayqueue.console.records import StorageLayout
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.views import resend_actions
 from rayqueue.console.visitor import VISITOR, on_topic, requires
-from rayqueue.data.topic_range import TopicRange
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, TIMESTAMP_TYPE
-from rayqueue.metadata.responses import describe_topic
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.kafka.json_records import InvalidJsonRecord, JsonCodec
-from rayqueue.protocol.replica import LATEST_TIMESTAMP
-from rayqueue.protocol.share import DEAD_LETTER_GROUP, DEAD_LETTER_TOPIC
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Action
+from rayqueue.pipelines.datasets.topic_range import TopicRange
 
 routes = web.RouteTableDef()
 

@@ -10,12 +10,12 @@ from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, add_known
 from rayqueue.client.admin.queues import QueueDescription
 from rayqueue.client.admin.transactions import TransactionDescription
-from rayqueue.health.stages import StageStatus
-from rayqueue.health.status import ClusterStatus, TopicStatus
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.health import Process
-from rayqueue.protocol.metrics import ProcessMetrics
-from rayqueue.schema_registry.subjects import RegistrySize
+from rayqueue.common.health.stages import StageStatus
+from rayqueue.common.health.status import ClusterStatus, TopicStatus
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.protocol.health import Process
+from rayqueue.common.protocol.metrics import ProcessMetrics
+from rayqueue.common.schemas.subjects import RegistrySize
 
 
 class Rates(NamedTuple):

@@ -16,7 +16,6 @@ from typing import Any
 
 from aiohttp import web
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import descriptions, queues, transactions
 from rayqueue.client.admin.descriptions import (
     INTERNAL_PREFIX,
@@ -29,7 +28,40 @@ from rayqueue.client.admin.descriptions import (
 )
 from rayqueue.client.admin.group_findings import add_groups
 from rayqueue.client.admin.transactions import TransactionDescription
-from rayqueue.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.common.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.common.health.model import HealthModel
+from rayqueue.common.health.queues import current_problems, problem_finding
+from rayqueue.common.health.stages import StageStatus
+from rayqueue.common.health.status import ClusterStatus, TopicStatus
+from rayqueue.common.metadata.records import ProducerIdsRecord, Record
+from rayqueue.common.metadata.responses import describe_cluster
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Api, Empty
+from rayqueue.common.protocol.controller import MetadataRequest, TopicInfo
+from rayqueue.common.protocol.groups import SHARE_GROUP, DescribeGroupResponse, shard_of
+from rayqueue.common.protocol.health import REPORT_TIMEOUT_S, Process
+from rayqueue.common.protocol.metrics import (
+    METRICS,
+    SCRUBBER_FAILURES,
+    SCRUBBER_FINDINGS,
+    SCRUBBER_FINISHED_S,
+    SCRUBBER_PROGRESS,
+    ProcessMetrics,
+    Traffic,
+)
+from rayqueue.common.protocol.offset_ranges import count_offsets
+from rayqueue.common.protocol.replica import (
+    COUNT_SKIPPED,
+    FIND_TIMESTAMPS,
+    CountSkippedRequest,
+    FindTimestampsRequest,
+    LogDescription,
+    RangeQuery,
+    TimestampQuery,
+)
+from rayqueue.common.protocol.share import SharePartitionSummary
+from rayqueue.common.protocol.stage_progress import finished_ranges
+from rayqueue.common.util.clock import wall_ms
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.history import History
 from rayqueue.console.sample import (
@@ -44,39 +76,7 @@ from rayqueue.console.sample import (
     add_rates,
 )
 from rayqueue.console.timeline import Timeline
-from rayqueue.health.model import HealthModel
-from rayqueue.health.queues import current_problems, problem_finding
-from rayqueue.health.stages import StageStatus
-from rayqueue.health.status import ClusterStatus, TopicStatus
-from rayqueue.metadata.records import ProducerIdsRecord, Record
-from rayqueue.metadata.responses import describe_cluster
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Empty
-from rayqueue.protocol.controller import MetadataRequest, TopicInfo
-from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, shard_of
-from rayqueue.protocol.health import REPORT_TIMEOUT_S, Process
-from rayqueue.protocol.metrics import (
-    METRICS,
-    SCRUBBER_FAILURES,
-    SCRUBBER_FINDINGS,
-    SCRUBBER_FINISHED_S,
-    SCRUBBER_PROGRESS,
-    ProcessMetrics,
-    Traffic,
-)
-from rayqueue.protocol.offset_ranges import count_offsets
-from rayqueue.protocol.replica import (
-    COUNT_SKIPPED,
-    FIND_TIMESTAMPS,
-    CountSkippedRequest,
-    FindTimestampsRequest,
-    LogDescription,
-    RangeQuery,
-    TimestampQuery,
-)
-from rayqueue.protocol.share import SharePartitionSummary
-from rayqueue.protocol.stage_progress import finished_ranges
-from rayqueue.server.health_poller import ProcessPoller, cluster_report, expected_processes
+from rayqueue.server.cluster.health_poller import ProcessPoller, cluster_report, expected_processes
 
 Responses = dict[Process, ProcessMetrics | None]
 

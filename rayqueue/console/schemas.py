@@ -11,15 +11,15 @@ import pyarrow as pa
 from aiohttp import web
 
 from rayqueue.client.admin.schema_changes import SchemaVersion, describe_versions
+from rayqueue.common.format.schema.column_types import ColumnType
+from rayqueue.common.format.schema.log_schema import field_tree
+from rayqueue.common.metadata.responses import describe_topic
+from rayqueue.common.security.acls import Operation
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_query
 from rayqueue.console.sampler import SAMPLER
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import ConfigError
-from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.format.schema.log_schema import field_tree
-from rayqueue.metadata.responses import describe_topic
-from rayqueue.security.acls import Operation
 
 # A field's path with dots, or its names from the column down.
 Path = str | tuple[str, ...]

@@ -28,24 +28,24 @@ import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
-from rayqueue._internal.version import __version__
-from rayqueue.config.broker import ip_networks
+from rayqueue.common.config.broker import ip_networks
+from rayqueue.common.metadata.records import Record
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.security.acls import MAX_USER_CHARACTERS, ResourceType, canonical_host
+from rayqueue.common.security.sasl import wrong_credentials
+from rayqueue.common.security.token_proof import ticket_for
+from rayqueue.common.util.version import __version__
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import json_response, read_body
 from rayqueue.console.sessions import LoginSession, UserSessions
 from rayqueue.console.visitor import VISITOR, Needs, Visitor, needs_of, public
 from rayqueue.errors import AuthenticationError, AuthorizationError
-from rayqueue.metadata.records import Record
-from rayqueue.metadata.state import ClusterState
-from rayqueue.security.acls import MAX_USER_CHARACTERS, ResourceType, canonical_host
-from rayqueue.security.sasl import wrong_credentials
-from rayqueue.security.token_proof import ticket_for
+from rayqueue.server.cluster.options import BrokerOptions
 from rayqueue.server.network.access import is_same_secret
 from rayqueue.server.network.audit import AuditEvent
 from rayqueue.server.network.guesses import Guess
 from rayqueue.server.network.listener import Listener, ListenerName
 from rayqueue.server.network.web_origins import FORWARDING_HEADERS, host_name, is_configured_host
-from rayqueue.server.options import BrokerOptions
 
 SESSION_LIFETIME_S = 7 * 24 * 3600
 TICKET_LIFETIME_S = 60

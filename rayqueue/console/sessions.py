@@ -14,13 +14,13 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 from rayqueue import aio
+from rayqueue.common.metadata.records import Record, RemoveUserRecord, UserRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.security.acls import check_user_name
+from rayqueue.common.security.delegation import find_delegation
+from rayqueue.common.security.sasl import wrong_credentials
 from rayqueue.console.context import ConsoleContext
 from rayqueue.errors import BrokerNotAvailable, ConfigError
-from rayqueue.metadata.records import Record, RemoveUserRecord, UserRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.security.acls import check_user_name
-from rayqueue.security.delegation import find_delegation
-from rayqueue.security.sasl import wrong_credentials
 
 # A further login ends the user's oldest session.
 MAX_SESSIONS_PER_USER = 32

@@ -12,15 +12,15 @@ from urllib.parse import quote, unquote
 import msgspec
 from aiohttp import web
 
+from rayqueue.common.health.stages import SourceFile, find_stage
+from rayqueue.common.protocol.ledger import RetryRows
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Action
 from rayqueue.console.http import json_response, read_body, read_id
 from rayqueue.console.listing import Json
 from rayqueue.console.visibility import sample_with_stage
 from rayqueue.console.visitor import VISITOR, Needs, on_id, requires
 from rayqueue.errors import StageNotFound
-from rayqueue.health.stages import SourceFile, find_stage
-from rayqueue.protocol.ledger import RetryRows
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Action
 from rayqueue.server.network.slots import UserSlots
 
 MAX_FILES = 100

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 import pyarrow as pa
 
 from rayqueue.client.conversion.record_layout import KEY
+from rayqueue.common.format.json.json_columns import json_values
+from rayqueue.common.format.schema.column_types import UUID, ColumnType, children_of, with_children, with_fields
 from rayqueue.console.records import OFFSET, PARTITION, TIMESTAMP, StorageLayout
-from rayqueue.format.json.json_columns import json_values
-from rayqueue.format.schema.column_types import UUID, ColumnType, children_of, with_children, with_fields
 
 _METADATA_COLUMNS = {PARTITION: "partition", OFFSET: "offset", TIMESTAMP: "timestamp"}
 _SYSTEM_COLUMNS = ("key", "headers", "tombstone", "rescued_value", "rescued_error")

@@ -12,12 +12,19 @@ from dataclasses import dataclass
 
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, GroupDescription, GroupMember
 from rayqueue.client.admin.schema_changes import describe_versions
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.metadata.records import (
+    NO_LEADER,
+    PartitionRecord,
+    Record,
+    RemoveTopicRecord,
+    SchemaRecord,
+    TopicRecord,
+)
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.controller import DrainReason
+from rayqueue.common.protocol.groups import process_of_member
 from rayqueue.console.sample import Sample
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.metadata.records import NO_LEADER, PartitionRecord, Record, RemoveTopicRecord, SchemaRecord, TopicRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.controller import DrainReason
-from rayqueue.protocol.groups import process_of_member
 
 MAX_EVENTS = 500
 MAX_NAMES = 3  # A message lists this many partitions, topics or members, and counts the others.

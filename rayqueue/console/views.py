@@ -18,12 +18,29 @@ from typing import Annotated, Any, Literal
 import msgspec
 from aiohttp import web
 
+from rayqueue.admin.dead_letters import read_dead_letters
 from rayqueue.client.admin.descriptions import GroupOffset, OffsetReset, add_known, describe_partition, number_spans
 from rayqueue.client.admin.group_findings import failing_record_findings, stage_finding, stage_problem
 from rayqueue.client.admin.queues import DeadLetter, QueueDescription, resend_group_name
 from rayqueue.client.admin.settings import group_config_entries, topic_config_entries
 from rayqueue.client.admin.transactions import HANGING, TransactionDescription
-from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.common.config.names import dead_letter_queue_name
+from rayqueue.common.format.schema.log_schema import field_tree
+from rayqueue.common.format.schema.type_text import parse_schema
+from rayqueue.common.health.stages import (
+    PAUSED_STATES,
+    StageStatus,
+    command_argument,
+    find_stage,
+    stage_notes,
+    topic_uses,
+)
+from rayqueue.common.health.status import LONG_TRANSACTION_S, PartitionStatus
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.groups import SHARE_GROUP
+from rayqueue.common.protocol.share import MAX_ERROR_CHARACTERS
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Action
 from rayqueue.console.context import CONTEXT
 from rayqueue.console.http import json_response, read_body, read_id, read_query, send_events
 from rayqueue.console.listing import Json, Listing, page_of, sort_rows
@@ -38,16 +55,6 @@ from rayqueue.console.timeline import limit_events
 from rayqueue.console.visibility import Visibility, sample_with, sample_with_stage, visible_sample, without_figure
 from rayqueue.console.visitor import VISITOR, on_cluster, on_id, on_topic, requires
 from rayqueue.errors import GroupCoordinatorNotAvailable, GroupNotFound, StageNotFound, UnknownTopicOrPartition
-from rayqueue.format.schema.log_schema import field_tree
-from rayqueue.format.schema.type_text import parse_schema
-from rayqueue.health.stages import PAUSED_STATES, StageStatus, command_argument, find_stage, stage_notes, topic_uses
-from rayqueue.health.status import LONG_TRANSACTION_S, PartitionStatus
-from rayqueue.metadata.state import ClusterState
-from rayqueue.operations.dead_letters import read_dead_letters
-from rayqueue.protocol.groups import SHARE_GROUP
-from rayqueue.protocol.share import MAX_ERROR_CHARACTERS
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Action
 from rayqueue.types import TopicPartition
 
 TOPIC = ResourceType.TOPIC

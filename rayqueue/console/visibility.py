@@ -18,16 +18,16 @@ from aiohttp import web
 from rayqueue.client.admin.descriptions import GroupMember
 from rayqueue.client.admin.queues import QueueDescription
 from rayqueue.client.admin.transactions import HANGING, TransactionDescription
-from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.common.config.names import dead_letter_queue_name
+from rayqueue.common.health.stages import StageStatus
+from rayqueue.common.health.status import ClusterStatus, Finding
+from rayqueue.common.protocol.metrics import ProcessMetrics
+from rayqueue.common.security.acls import Operation, ResourceType
 from rayqueue.console.history import Columns
 from rayqueue.console.sample import GroupSample, Sample, TopicSample
 from rayqueue.console.sampler import MAX_AGE_S, SAMPLER
 from rayqueue.console.timeline import Event
 from rayqueue.console.visitor import VISITOR, Visitor
-from rayqueue.health.stages import StageStatus
-from rayqueue.health.status import ClusterStatus, Finding
-from rayqueue.protocol.metrics import ProcessMetrics
-from rayqueue.security.acls import Operation, ResourceType
 from rayqueue.types import TopicPartition
 
 _HIDDEN_FINDINGS = Finding(

@@ -15,11 +15,11 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 
 from rayqueue import aio
+from rayqueue.common.security.acls import CLUSTER_NAME, OPERATIONS, Operation, ResourceType
+from rayqueue.common.security.caller import Action
+from rayqueue.common.security.delegation import Delegation
 from rayqueue.console.context import ConsoleContext
 from rayqueue.console.http import read_id
-from rayqueue.security.acls import CLUSTER_NAME, OPERATIONS, Operation, ResourceType
-from rayqueue.security.caller import Action
-from rayqueue.security.delegation import Delegation
 
 # Returns the actions that a request needs.
 Needs = Callable[[web.Request], Awaitable[Iterable[Action]]]

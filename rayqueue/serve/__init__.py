@@ -19,17 +19,17 @@ from typing import Any, Literal
 
 import msgspec
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.dependencies import SERVE
 from rayqueue.admin import AdminClient
 from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.queue.core import RESPONSE_MARGIN_S
 from rayqueue.client.queue.handle import QueueHandle, item_count
 from rayqueue.client.queue.item_formats import item_format
-from rayqueue.config.clients import AdminConfig
-from rayqueue.config.environment import BOOTSTRAP_VARIABLE, with_environment
-from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT
-from rayqueue.config.names import check_topic_name
+from rayqueue.common.config.clients import AdminConfig
+from rayqueue.common.config.environment import BOOTSTRAP_VARIABLE, with_environment
+from rayqueue.common.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT
+from rayqueue.common.config.names import check_topic_name
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.dependencies import SERVE
 from rayqueue.errors import AuthorizationError, ConfigError, RayQueueError, RequestTimeout, SerializationError
 from rayqueue.queue import Queue
 from rayqueue.serve.backlog import BacklogMonitor

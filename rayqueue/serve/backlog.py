@@ -11,8 +11,8 @@ from typing import Any
 
 from rayqueue.client.arguments import duration_ms
 from rayqueue.client.queue.handle import QueueHandle, run
-from rayqueue.config.environment import with_environment
-from rayqueue.config.settings import INT32_MAX
+from rayqueue.common.config.environment import with_environment
+from rayqueue.common.config.settings import INT32_MAX
 from rayqueue.types import Duration
 
 log = logging.getLogger("rayqueue.serve")

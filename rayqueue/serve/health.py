@@ -21,13 +21,13 @@ import threading
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-from rayqueue._internal.dependencies import SERVE
+from rayqueue.common.util.dependencies import SERVE
 
 with SERVE.importing():
     from ray.serve import get_replica_context
     from ray.serve.exceptions import RayServeException
 
-    from rayqueue.ray_api import private
+    from rayqueue.common.ray import private
 
 RECONFIGURE = "reconfigure"
 CHECK_HEALTH = "check_health"

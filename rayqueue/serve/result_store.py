@@ -40,15 +40,15 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue._internal.clock import wall_ms
-from rayqueue._internal.interrupts import InterruptSafeLock
 from rayqueue.admin import AdminClient, find_topic
 from rayqueue.client.consumer.message import Message
-from rayqueue.config.clients import OUTAGE_TIMEOUT_MS, AdminConfig
+from rayqueue.common.config.clients import OUTAGE_TIMEOUT_MS, AdminConfig
+from rayqueue.common.protocol.controller import MAX_QUEUE_ITEM_BYTES
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.common.util.interrupts import InterruptSafeLock
 from rayqueue.consumer import Consumer
 from rayqueue.errors import ClusterRolledBack, RequestTimeout, TopicAlreadyExists, TopicAuthorizationFailed
 from rayqueue.producer import Producer
-from rayqueue.protocol.controller import MAX_QUEUE_ITEM_BYTES
 from rayqueue.serve.messages import TaskId
 from rayqueue.types import TopicPartition, Watermarks
 

@@ -30,6 +30,7 @@ from typing import Any, NamedTuple
 from rayqueue.client.queue.handle import QueueHandle, Steps, run
 from rayqueue.client.queue.item_formats import item_format
 from rayqueue.client.queue.pickling import IncompatibleItem
+from rayqueue.common.protocol.dead_letters import error_text
 from rayqueue.errors import (
     InvalidRecordState,
     MissingDependency,
@@ -38,7 +39,6 @@ from rayqueue.errors import (
     SerializationError,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol.dead_letters import error_text
 from rayqueue.queue import Empty, Task
 from rayqueue.serve.health import Readiness
 from rayqueue.serve.messages import TASK_QUEUE_HEADER, ArgumentFormat, TaskId, TaskMessage, decode_message, failure_item

@@ -23,17 +23,17 @@ from typing import Any, NamedTuple, NoReturn
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.consumer.deserializers import Deserializers
-from rayqueue.data.compaction import ReadCheck, Verdict, describe_compaction
-from rayqueue.data.keyed_rows import KeyedColumns, KeyedRows, check_keys
-from rayqueue.data.latest import LatestQuery, LatestReader
-from rayqueue.data.reader import warn_about_pickles
-from rayqueue.data.table_source import open_source
-from rayqueue.data.topic_range import range_of
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.protocol.replica import CompactionState
+from rayqueue.common.util.clock import monotonic_s
 from rayqueue.errors import AmbiguousKey, ClientClosed, ClusterNotRunning, RayQueueError, UnknownTopicOrPartition
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.replica import CompactionState
+from rayqueue.pipelines.datasets.compaction import ReadCheck, Verdict, describe_compaction
+from rayqueue.pipelines.datasets.keyed_rows import KeyedColumns, KeyedRows, check_keys
+from rayqueue.pipelines.datasets.latest import LatestQuery, LatestReader
+from rayqueue.pipelines.datasets.reader import warn_about_pickles
+from rayqueue.pipelines.datasets.table_source import open_source
+from rayqueue.pipelines.datasets.topic_range import range_of
 from rayqueue.tables.snapshot import Snapshot, ViewColumns
 from rayqueue.tables.values import kept_columns
 from rayqueue.types import TopicPartition

@@ -15,15 +15,15 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.instance_values import unpack_instance
-from rayqueue._internal.pydantic_values import stored_form
 from rayqueue.client.conversion.decoding import column_to_storage
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS, TopicLayout
-from rayqueue.data.keyed_rows import KeyedRows, joined
+from rayqueue.common.format.schema.column_types import UUID as UUID_TYPE, ColumnType
+from rayqueue.common.format.schema.log_schema import INTEGER_KEY_BYTES, key_bytes, parse_key
+from rayqueue.common.format.schema.schemas import binary_array
+from rayqueue.common.util.instance_values import unpack_instance
+from rayqueue.common.util.pydantic_values import stored_form
 from rayqueue.errors import SchemaMismatch, SerializationError
-from rayqueue.format.schema.column_types import UUID as UUID_TYPE, ColumnType
-from rayqueue.format.schema.log_schema import INTEGER_KEY_BYTES, key_bytes, parse_key
-from rayqueue.format.schema.schemas import binary_array
+from rayqueue.pipelines.datasets.keyed_rows import KeyedRows, joined
 
 _encode_json = msgspec.json.Encoder(order="sorted").encode
 

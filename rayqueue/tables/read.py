@@ -10,14 +10,17 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue._internal.progress import delayed_progress_bar
 from rayqueue.client.arguments import column_names
 from rayqueue.client.conversion.tables import TopicLayout
-from rayqueue.config.clients import AdminConfig, ConsumerConfig
-from rayqueue.config.names import check_no_address
-from rayqueue.data.connection import MetadataClient, connect
-from rayqueue.data.keyed_rows import KeyedColumns, StoredColumns, filter_table, joined
-from rayqueue.data.latest import (
+from rayqueue.common.config.clients import AdminConfig, ConsumerConfig
+from rayqueue.common.config.names import check_no_address
+from rayqueue.common.format.schema.column_types import boolean_values
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.util.progress import delayed_progress_bar
+from rayqueue.errors import ConfigError
+from rayqueue.pipelines.datasets.connection import MetadataClient, connect
+from rayqueue.pipelines.datasets.keyed_rows import KeyedColumns, StoredColumns, filter_table, joined
+from rayqueue.pipelines.datasets.latest import (
     LatestQuery,
     LatestReader,
     ends_at_present,
@@ -25,13 +28,17 @@ from rayqueue.data.latest import (
     latest_columns,
     reads_latest,
 )
-from rayqueue.data.period import Period
-from rayqueue.data.reader import small_groups, warn_about_pickles
-from rayqueue.data.table_source import Source, open_source
-from rayqueue.data.topic_range import OnMissing, Positions, Slice, TopicRange, parse_on_missing, resolve_range
-from rayqueue.errors import ConfigError
-from rayqueue.format.schema.column_types import boolean_values
-from rayqueue.protocol.controller import TopicInfo
+from rayqueue.pipelines.datasets.period import Period
+from rayqueue.pipelines.datasets.reader import small_groups, warn_about_pickles
+from rayqueue.pipelines.datasets.table_source import Source, open_source
+from rayqueue.pipelines.datasets.topic_range import (
+    OnMissing,
+    Positions,
+    Slice,
+    TopicRange,
+    parse_on_missing,
+    resolve_range,
+)
 
 type Time = datetime | timedelta
 

@@ -12,10 +12,10 @@ import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import DictConverter
 from rayqueue.client.producer.partitioner import Int64Array
-from rayqueue.data.keyed_rows import KeyedRows
-from rayqueue.format.codec import KeyIndex, murmur2_column
-from rayqueue.format.log.batches import serialize_batch
-from rayqueue.format.schema.column_types import stored_offsets, to_bitmap, validity
+from rayqueue.common.format.codec import KeyIndex, murmur2_column
+from rayqueue.common.format.log.batches import serialize_batch
+from rayqueue.common.format.schema.column_types import stored_offsets, to_bitmap, validity
+from rayqueue.pipelines.datasets.keyed_rows import KeyedRows
 
 NOT_FOUND = -1
 # The rows are stored in blocks, because one array holds at most 2 GiB of text. A block needs twice its size while it is

@@ -20,9 +20,9 @@ from rayqueue.client.consumer.deserializers import Deserializers
 from rayqueue.client.conversion.decoding import DictConverter
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.producer.partitioner import Int64Array
-from rayqueue.data.keyed_rows import KeyedRows, StoredColumns
+from rayqueue.common.format.schema.schemas import nulls
 from rayqueue.errors import SerializationError
-from rayqueue.format.schema.schemas import nulls
+from rayqueue.pipelines.datasets.keyed_rows import KeyedRows, StoredColumns
 from rayqueue.tables.keys import keys_of
 from rayqueue.tables.runs import NOT_FOUND, Run, row_numbers
 from rayqueue.tables.values import value_columns, value_converter

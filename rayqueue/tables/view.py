@@ -12,13 +12,13 @@ from typing import Any, Self
 
 import pyarrow as pa
 
-from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import column_names, timeout_seconds
 from rayqueue.client.consumer.deserializers import Deserializers
 from rayqueue.client.network.client import copy_error
-from rayqueue.config.clients import ConsumerConfig
-from rayqueue.config.environment import with_environment, without_environment
-from rayqueue.config.names import check_no_address, check_topic_name
+from rayqueue.common.config.clients import ConsumerConfig
+from rayqueue.common.config.environment import with_environment, without_environment
+from rayqueue.common.config.names import check_no_address, check_topic_name
+from rayqueue.common.util.clock import monotonic_s
 from rayqueue.errors import ClientClosed, ConfigError, RayQueueError, RequestTimeout
 from rayqueue.tables.follower import Follower, ViewSpec
 from rayqueue.tables.snapshot import Snapshot

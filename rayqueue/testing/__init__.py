@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any
 
-from rayqueue.config.broker import as_mapping
+from rayqueue.common.config.broker import as_mapping
 from rayqueue.testing.inprocess import InProcessCluster
 from rayqueue.testing.stages import apply_stage
 from rayqueue.testing.waiting import wait_until

@@ -11,12 +11,12 @@ from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import contextmanager
 from typing import Any
 
-from rayqueue._internal.files import MAX_RESERVE_SHARE, TEMPORARY_SUFFIX, AppendFile, OsFiles, Piece, Space
-from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.format import ipc
+from rayqueue.common.format.batch_header import DEAD_LETTER_BATCH
+from rayqueue.common.format.log.segment import DATA_SUFFIX
+from rayqueue.common.util.files import MAX_RESERVE_SHARE, TEMPORARY_SUFFIX, AppendFile, OsFiles, Piece, Space
 from rayqueue.errors import CorruptRecord
-from rayqueue.format import ipc
-from rayqueue.format.batch_header import DEAD_LETTER_BATCH
-from rayqueue.format.log.segment import DATA_SUFFIX
 
 # The free space that a full disk reports. It is three quarters of the default of `log.disk.reserved.bytes`.
 RESERVE_BYTES = 192 << 20

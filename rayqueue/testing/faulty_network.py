@@ -16,8 +16,8 @@ from typing import Any, Literal, NamedTuple
 from unittest import mock
 
 from rayqueue.client.network.transport import SocketTransport
+from rayqueue.common.network.connection import ClientConnection, Connector
 from rayqueue.errors import BrokerNotAvailable
-from rayqueue.net.connection import ClientConnection, Connector
 
 log = logging.getLogger(__name__)
 

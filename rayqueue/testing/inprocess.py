@@ -19,9 +19,6 @@ from typing import Any
 
 import msgspec
 
-from rayqueue._internal.clock import monotonic_s
-from rayqueue._internal.files import OsFiles
-from rayqueue._internal.interrupts import InterruptSafeLock
 from rayqueue.actors.broker import Broker
 from rayqueue.actors.coordinator import Coordinator
 from rayqueue.actors.deployment import final_uploads, restore as restores
@@ -31,20 +28,27 @@ from rayqueue.actors.runtime.actor import Actor, ConnectorFactory
 from rayqueue.actors.runtime.coordinator_directory import CoordinatorIdentity, settings_for_start
 from rayqueue.actors.runtime.process import raise_open_file_limit
 from rayqueue.client.arguments import epoch_ms, to_seconds
-from rayqueue.config.settings import to_text
+from rayqueue.common.config.settings import to_text
+from rayqueue.common.format.ipc import PREFIX
+from rayqueue.common.format.log.checkpoint import offset_path
+from rayqueue.common.format.log.segment import DATA_SUFFIX
+from rayqueue.common.format.log.segment_file import COMPRESSED_SUFFIX, SegmentFile, segment_offsets
+from rayqueue.common.format.tiered.retries import retrying
+from rayqueue.common.format.tiered.store import open_store
+from rayqueue.common.metadata.records import SettingsRecord
+from rayqueue.common.network.addresses import format_addresses, format_urls
+from rayqueue.common.protocol.controller import TokenSource
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.util.clock import monotonic_s
+from rayqueue.common.util.files import OsFiles
+from rayqueue.common.util.interrupts import InterruptSafeLock
 from rayqueue.errors import NotController, RequestTimeout
-from rayqueue.format.ipc import PREFIX
-from rayqueue.format.log.checkpoint import offset_path
-from rayqueue.format.log.segment import DATA_SUFFIX
-from rayqueue.format.log.segment_file import COMPRESSED_SUFFIX, SegmentFile, segment_offsets
-from rayqueue.format.tiered.retries import retrying
-from rayqueue.format.tiered.store import open_store
-from rayqueue.metadata.records import SettingsRecord
-from rayqueue.net.addresses import format_addresses, format_urls
-from rayqueue.protocol.controller import TokenSource
-from rayqueue.protocol.features import THIS_RELEASE
+from rayqueue.server.cluster.options import BrokerOptions, CoordinatorOptions, console_url, external_options
 from rayqueue.server.controller.settings import BACKUP_URI, COPY_MODES, RestoreMode, StartSettings, unused_instant_error
-from rayqueue.server.data_files import (
+from rayqueue.server.replication.partition import Partition
+from rayqueue.server.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
+from rayqueue.server.storage import inspection
+from rayqueue.server.storage.data_files import (
     CLIENT_TOKEN_FILE,
     MEMBER_TOKEN_FILE,
     check_backup_location,
@@ -54,10 +58,6 @@ from rayqueue.server.data_files import (
     read_token,
     write_json,
 )
-from rayqueue.server.options import BrokerOptions, CoordinatorOptions, console_url, external_options
-from rayqueue.server.replication.partition import Partition
-from rayqueue.server.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
-from rayqueue.server.storage import inspection
 from rayqueue.server.storage.log import Log, marker_path
 from rayqueue.testing.faulty_disk import FaultyDisk
 from rayqueue.testing.faulty_network import CLIENT, FaultyConnector, FaultyNetwork, Node

@@ -18,17 +18,17 @@ from rayqueue.client.conversion.batch_formats import BATCH_CONVERTERS, BatchForm
 from rayqueue.client.conversion.dict_columns import as_columns
 from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.client.producer.topic import ProducerTopic
-from rayqueue.config.clients import ProducerConfig
+from rayqueue.common.config.clients import ProducerConfig
+from rayqueue.common.format.log.projection import projection
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.protocol.controller import TopicInfo
 from rayqueue.errors import SchemaMismatch, StageFailed
-from rayqueue.format.log.projection import projection
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.stage.inputs.tombstones import choose_policy
-from rayqueue.stage.inputs.topic_columns import TopicColumns
-from rayqueue.stage.records import Batch, Records
-from rayqueue.stage.spec import StageSpec, positional_arguments
-from rayqueue.stage.worker.function import OnEnd, UserFunction
-from rayqueue.stage.worker.results import InvalidResult, ResultBuilder
+from rayqueue.pipelines.stages.inputs.tombstones import choose_policy
+from rayqueue.pipelines.stages.inputs.topic_columns import TopicColumns
+from rayqueue.pipelines.stages.records import Batch, Records
+from rayqueue.pipelines.stages.spec import StageSpec, positional_arguments
+from rayqueue.pipelines.stages.worker.function import OnEnd, UserFunction
+from rayqueue.pipelines.stages.worker.results import InvalidResult, ResultBuilder
 from rayqueue.types import TIMESTAMP_CREATE_TIME
 
 

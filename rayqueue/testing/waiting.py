@@ -5,8 +5,8 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import to_seconds
+from rayqueue.common.util.clock import monotonic_s
 from rayqueue.types import Duration
 
 POLL_INTERVAL_S = 0.02

@@ -8,8 +8,8 @@ from typing import NamedTuple
 
 import rayqueue
 from rayqueue.client.admin.descriptions import ClusterDescription, TopicDescription
-from rayqueue.health.status import ProcessStatus
-from rayqueue.protocol.groups import shard_of
+from rayqueue.common.health.status import ProcessStatus
+from rayqueue.common.protocol.groups import shard_of
 from tests.chaos.faults.outcome import TargetUnavailable
 from tests.chaos.proxy import Proxy
 from tests.chaos.ray_cluster import ChaosCluster

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import ClassVar
 
 import rayqueue
-from rayqueue.config.names import GROUPS_TOPIC
+from rayqueue.common.config.names import GROUPS_TOPIC
 from tests.chaos import checker
 from tests.chaos.history import Anomaly, Event
 from tests.chaos.planted import PlantedBug

@@ -14,18 +14,18 @@ from msgspec.structs import replace
 from ray._private.ray_constants import WORKER_PROCESS_SETUP_HOOK_ENV_VAR
 
 from rayqueue.client.admin.queues import DeadLetter
-from rayqueue.format.tiered.manifests import RemoteTopic
-from rayqueue.ingest.files.state import FileSourceState
-from rayqueue.protocol.ledger import FILE_PREFIX, decode_file_entry
-from rayqueue.protocol.stages import LetterRange
-from rayqueue.stage.calls import Result
-from rayqueue.stage.checkpoint import Checkpoint
-from rayqueue.stage.inputs.resending import Resender
-from rayqueue.stage.records import Records
+from rayqueue.common.format.tiered.manifests import RemoteTopic
+from rayqueue.common.protocol.ledger import FILE_PREFIX, decode_file_entry
+from rayqueue.common.protocol.stages import LetterRange
+from rayqueue.pipelines.sources.files.state import FileSourceState
+from rayqueue.pipelines.stages.calls import Result
+from rayqueue.pipelines.stages.checkpoint import Checkpoint
+from rayqueue.pipelines.stages.inputs.resending import Resender
+from rayqueue.pipelines.stages.records import Records
 from tests.chaos.processes import python_environment
-from tests.queues.simulation import mutants as share_mutants
-from tests.replication.simulation.mutants import TIERED_MUTANTS
-from tests.transactions.simulation import mutants as transaction_mutants
+from tests.client.queue.simulation import mutants as share_mutants
+from tests.server.replication.simulation.mutants import TIERED_MUTANTS
+from tests.server.transactions.simulation import mutants as transaction_mutants
 
 _read_letters = Resender._read
 _add_results = Checkpoint.add_results

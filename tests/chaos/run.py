@@ -17,7 +17,7 @@ from random import Random
 import pyarrow as pa
 
 import rayqueue
-from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.names import INTERNAL_TOPICS
 from rayqueue.errors import RayQueueError
 from rayqueue.server.storage.quarantine import KEPT_INFIX
 from tests.chaos import features, nemesis
@@ -32,12 +32,12 @@ from tests.chaos.s3_server import S3Server
 from tests.chaos.settings import Settings
 from tests.chaos.waiting import WaitTimeout, pause, wait_for
 from tests.chaos.workload import Workload
-from tests.ingest.chaos.files_workload import FilesWorkload
-from tests.queues.chaos.queue_workload import QueueWorkload
+from tests.client.queue.chaos.queue_workload import QueueWorkload
+from tests.pipelines.sources.chaos.files_workload import FilesWorkload
+from tests.pipelines.stages.chaos.stage_workload import StageWorkload
+from tests.server.tiering.chaos.tiering_workload import TIERED_CONFIG, TieringWorkload
+from tests.server.transactions.chaos.transaction_workload import TransactionWorkload
 from tests.simulation.framework import current_commit
-from tests.stage.chaos.stage_workload import StageWorkload
-from tests.tiering.chaos.tiering_workload import TIERED_CONFIG, TieringWorkload
-from tests.transactions.chaos.transaction_workload import TransactionWorkload
 
 WORKLOADS: dict[str, type[Workload]] = {
     "log": LogWorkload,

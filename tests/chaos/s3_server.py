@@ -20,7 +20,7 @@ from random import Random
 from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, unquote, urlsplit
 
-from rayqueue.format.tiered.store import WRITE_ID, ObjectExists, ObjectMissing
+from rayqueue.common.format.tiered.store import WRITE_ID, ObjectExists, ObjectMissing
 from tests.simulation.memory_store import MemoryStore
 
 # The disturbances.

@@ -12,8 +12,8 @@ import pytest
 
 from tests.chaos.history import FINAL_READER_PREFIX, load_directory
 from tests.chaos.launch import EXIT_TIMEOUT_S, chaos_process
-from tests.tiering.chaos.tiering_workload import STORE_COPIES
-from tests.transactions.chaos.transaction_checker import COMPACTED_TOPIC, EXPIRING_TOPIC
+from tests.server.tiering.chaos.tiering_workload import STORE_COPIES
+from tests.server.transactions.chaos.transaction_checker import COMPACTED_TOPIC, EXPIRING_TOPIC
 
 RUN_TIMEOUT_S = 360
 

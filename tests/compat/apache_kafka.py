@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 from benchmarks.systems.kafka_cluster import local_kafka
-from rayqueue.protocol.kafka import apis
+from rayqueue.common.protocol.kafka import apis
 from rayqueue.testing import wait_until
 from tests.compat import install
 from tests.compat.peer import Peer

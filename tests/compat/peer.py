@@ -6,11 +6,11 @@ import re
 import time
 from typing import Any
 
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, KafkaApi
-from rayqueue.protocol.kafka.codec import Message
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import NO_TOPIC_ID, KafkaApi
+from rayqueue.common.protocol.kafka.codec import Message
 from rayqueue.testing import wait_until
-from tests.kafka.support import RawKafkaConnection, build_batch, parse_records
+from tests.server.kafka.support import RawKafkaConnection, build_batch, parse_records
 from tests.support.env import TIMEOUT
 
 CLOSED = "The server closed the connection."

@@ -8,11 +8,11 @@ import struct
 from collections.abc import Callable
 from typing import Any
 
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.codec import Message
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.codec import Message
 from tests.compat.peer import TIME_MS, Peer
 from tests.compat.transaction import Transaction
-from tests.kafka.support import build_batch, replace_payload, timed_batch
+from tests.server.kafka.support import build_batch, replace_payload, timed_batch
 
 Probe = Callable[[Peer], Any]
 

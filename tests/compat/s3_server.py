@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rayqueue import errors
-from rayqueue.format.tiered.store import CloudStore
+from rayqueue.common.format.tiered.store import CloudStore
 from rayqueue.testing import wait_until
 from tests.compat import install
 from tests.compat.harness import free_port

@@ -13,8 +13,8 @@ from unittest.mock import patch
 import pytest
 
 from rayqueue import errors
-from rayqueue.format.tiered.store import WRITE_ID, CloudStore, ObjectExists, open_cloud_store
-from rayqueue.ingest.files.stores import open_file_store
+from rayqueue.common.format.tiered.store import WRITE_ID, CloudStore, ObjectExists, open_cloud_store
+from rayqueue.pipelines.sources.files.stores import open_file_store
 from rayqueue.server.tiering import iceberg_catalog, iceberg_table
 from rayqueue.testing import InProcessCluster
 from tests.compat import install

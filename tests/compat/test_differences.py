@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from rayqueue.protocol.kafka import apis
+from rayqueue.common.protocol.kafka import apis
 from rayqueue.testing import InProcessCluster
 from tests.compat.apache_kafka import SETTINGS, Address, running_kafka, wait_for_coordinators
 from tests.compat.peer import Peer

@@ -13,10 +13,10 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from rayqueue.ingest.files.stores import FileChanged, open_file_store
+from rayqueue.pipelines.sources.files.stores import FileChanged, open_file_store
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.compat.s3_server import CREDENTIALS, S3Server
-from tests.ingest.integration.support import padded_csv, parquet
+from tests.pipelines.sources.integration.support import padded_csv, parquet
 from tests.support.env import Env, unique_name
 
 pytestmark = [pytest.mark.compat, pytest.mark.usefixtures("ray_connection")]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rayqueue.security.sasl import MECHANISMS
+from rayqueue.common.security.sasl import MECHANISMS
 from tests.compat import install
 from tests.compat.harness import PASSWORD, PROGRAMS_DIR, Cluster, difference, listed_tests, run
 

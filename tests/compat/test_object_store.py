@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 
 from rayqueue import errors
-from rayqueue.format.tiered.store import open_store
+from rayqueue.common.format.tiered.store import open_store
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.compat.polars_reader import read_with_polars
 from tests.compat.s3_server import CREDENTIALS, START_TIMEOUT_S, S3Server

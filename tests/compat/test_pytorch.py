@@ -18,7 +18,7 @@ import pyarrow as pa
 import pytest
 
 import rayqueue
-from rayqueue.format.tiered.store import open_store
+from rayqueue.common.format.tiered.store import open_store
 from rayqueue.testing import InProcessCluster
 from tests.chaos.s3_server import S3Server
 from tests.compat import install

@@ -11,14 +11,14 @@ from contextlib import closing
 import pytest
 
 import rayqueue
-from rayqueue.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
-from rayqueue.protocol.kafka import apis
+from rayqueue.common.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.common.protocol.kafka import apis
 from rayqueue.server.kafka.metadata_apis import GROUP_KEY_TYPE, TRANSACTION_KEY_TYPE
 from rayqueue.testing import wait_until
 from tests.compat import install
 from tests.compat.admin_tools import table, tool
 from tests.compat.harness import PROGRAMS_DIR, TIMEOUT_S, BackgroundProgram, Cluster, kill_leader, running, unique_name
-from tests.kafka.support import RawKafkaConnection
+from tests.server.kafka.support import RawKafkaConnection
 
 pytestmark = pytest.mark.compat
 

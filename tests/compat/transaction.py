@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.codec import Message
 from rayqueue.errors import ConcurrentTransactions
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.codec import Message
 from rayqueue.testing import wait_until
 from tests.compat.peer import TIME_MS, Peer
-from tests.kafka.support import build_batch, fetch_request
+from tests.server.kafka.support import build_batch, fetch_request
 from tests.support.env import TIMEOUT
 
 READ_COMMITTED = 1

@@ -8,8 +8,8 @@ from typing import Any
 import msgspec
 
 import rayqueue
-from rayqueue.protocol.ledger import FILE_PREFIX, LEDGER_SUFFIX, POLL_KEY, FileEntry, path_key
-from rayqueue.protocol.stage_progress import StageProgress
+from rayqueue.common.protocol.ledger import FILE_PREFIX, LEDGER_SUFFIX, POLL_KEY, FileEntry, path_key
+from rayqueue.common.protocol.stage_progress import StageProgress
 from tests.support.env import take
 from tests.support.stored_stage import StoredStage
 

@@ -7,10 +7,10 @@ import asyncio
 import pytest
 
 from rayqueue import Acl
-from rayqueue.security.scram import ScramMechanism
+from rayqueue.common.security.scram import ScramMechanism
 from rayqueue.testing import wait_until
+from tests.common.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.console.support import Api
-from tests.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.support.env import unique_name
 
 

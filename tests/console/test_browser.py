@@ -13,21 +13,21 @@ import pytest
 from playwright.sync_api import expect
 
 import rayqueue
-from rayqueue._internal.clock import wall_ms
+from rayqueue.admin.replay import recount_letters
+from rayqueue.admin.runner import OperationRunner
 from rayqueue.client.admin import stages
+from rayqueue.common.protocol.health import OUT_OF_MEMORY, Restart
+from rayqueue.common.protocol.ledger import FileEntry
+from rayqueue.common.protocol.stages import ControlChange, StageActivity, StageReport, join_targets
+from rayqueue.common.util.clock import wall_ms
 from rayqueue.console import reader
-from rayqueue.operations.replay import recount_letters
-from rayqueue.operations.runner import OperationRunner
-from rayqueue.protocol.health import OUT_OF_MEMORY, Restart
-from rayqueue.protocol.ledger import FileEntry
-from rayqueue.protocol.stages import ControlChange, StageActivity, StageReport, join_targets
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.common.security.support import PASSWORD, TOKEN
 from tests.console.browser import BROWSER_MARKS, HOSTILE, REMOTE_HOST, click, log_in, stat
 from tests.console.proxy import PREFIX, reverse_proxy
 from tests.console.stored_source import StoredSource
-from tests.registry.support import Rest, record as avro_record
-from tests.security.support import PASSWORD, TOKEN
+from tests.server.schema_registry.support import Rest, record as avro_record
 from tests.support.env import TIMEOUT, Env, take, unique_name
 from tests.support.queue_support import reject
 from tests.support.stored_stage import StoredStage, store_ended_stage

@@ -8,8 +8,8 @@ import pytest
 from playwright.sync_api import expect
 
 from rayqueue.testing import InProcessCluster
+from tests.common.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.console.browser import BROWSER_MARKS, click, log_in, stat
-from tests.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.support.env import unique_name
 from tests.support.stored_stage import store_ended_stage
 

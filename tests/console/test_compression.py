@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 import rayqueue
-from rayqueue._internal.files import AppendFile, Piece
+from rayqueue.common.util.files import AppendFile, Piece
 from rayqueue.server.replication import log_compression
 from rayqueue.testing import InProcessCluster, wait_until
 from rayqueue.testing.faulty_disk import FaultyDisk

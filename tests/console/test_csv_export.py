@@ -13,9 +13,9 @@ import pytest
 
 import rayqueue
 from rayqueue.client.conversion.record_layout import record_schema
-from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
-from rayqueue.record_text.csv_records import csv_header, csv_lines
+from rayqueue.client.record_text.csv_records import csv_header, csv_lines
+from rayqueue.common.format.schema.column_types import ColumnType
+from rayqueue.common.format.schema.log_schema import UNTYPED_SCHEMA
 from rayqueue.testing import InProcessCluster
 from tests.console.support import Api
 

@@ -15,10 +15,10 @@ from aiohttp import web
 import rayqueue
 from rayqueue.console.app import create_app
 from rayqueue.console.visitor import needs_of
+from tests.common.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.console.stored_source import StoredSource
 from tests.console.support import Api
-from tests.registry.support import Rest, basic
-from tests.security.support import PASSWORD, TOKEN, SecureEnv
+from tests.server.schema_registry.support import Rest, basic
 from tests.support.env import unique_name
 from tests.support.queue_support import reject
 from tests.support.stored_stage import StoredStage, store_ended_stage

@@ -14,8 +14,8 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 import rayqueue
 from rayqueue import aio
 from rayqueue.admin import with_group_findings
+from rayqueue.common.health.status import ClusterStatus
 from rayqueue.errors import InvalidReplicationFactor, StorageError, UnknownTopicOrPartition
-from rayqueue.health.status import ClusterStatus
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.monitored import Monitored
 from tests.console.support import Api

@@ -6,12 +6,12 @@ import pytest
 from msgspec.structs import replace
 
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
+from rayqueue.common.format.schema.schema_changes import UNTYPED
+from rayqueue.common.metadata.records import PartitionRecord, Record, TopicRecord
+from rayqueue.common.metadata.state import ClusterState
 from rayqueue.console.history import DURATION_MS, Series
 from rayqueue.console.sampler import ProgressMeter
 from rayqueue.console.timeline import MAX_EVENTS, Timeline, limit_events
-from rayqueue.format.schema.schema_changes import UNTYPED
-from rayqueue.metadata.records import PartitionRecord, Record, TopicRecord
-from rayqueue.metadata.state import ClusterState
 
 
 def test_series_keeps_one_point_per_step_for_an_hour() -> None:

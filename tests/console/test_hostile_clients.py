@@ -15,9 +15,9 @@ import pytest
 
 import rayqueue
 from rayqueue import TopicPartition
-from rayqueue.protocol import share
-from rayqueue.protocol.ledger import FILE_PREFIX, RETRY_PREFIX
-from rayqueue.protocol.stages import Deployment, StageActivity, StageReport
+from rayqueue.common.protocol import share
+from rayqueue.common.protocol.ledger import FILE_PREFIX, RETRY_PREFIX
+from rayqueue.common.protocol.stages import Deployment, StageActivity, StageReport
 from tests.console.monitored import Monitored, monitored_cluster
 from tests.console.support import Api
 from tests.support.cli_support import FAILURE, Cli

@@ -9,14 +9,14 @@ from unittest.mock import AsyncMock, Mock
 
 from aiohttp import web
 
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES
 from rayqueue.console.connection import HttpConnections, overload_middleware
 from rayqueue.console.security import AUTHENTICATOR
-from rayqueue.net.framing import SMALL_FRAME_BYTES
 from rayqueue.server.network import memory
 from rayqueue.server.network.listener import Listener, ListenerName
 from rayqueue.server.network.memory import ALLOWANCE_BYTES, Charges, MemoryAccount
 from rayqueue.server.network.scheduler import FairScheduler
-from tests.wire.echo_server import HOST, on_both_loops, wait_for
+from tests.server.network.echo_server import HOST, on_both_loops, wait_for
 
 LIMIT_BYTES = 1 << 20
 BODY_BYTES = 2 << 20

@@ -15,13 +15,13 @@ import pytest
 
 import rayqueue
 from rayqueue import TopicPartition, aio
+from rayqueue.common.format import codec
+from rayqueue.common.protocol.features import THIS_RELEASE
 from rayqueue.console.sample import Sample
-from rayqueue.format import codec
-from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.testing import wait_until
 from tests.console.monitored import Monitored, monitored_cluster
 from tests.console.support import Api
-from tests.registry.support import Rest
+from tests.server.schema_registry.support import Rest
 
 HOUR_MS = 3_600_000
 

@@ -17,8 +17,8 @@ import pytest
 import yaml
 
 import rayqueue
+from rayqueue.common.protocol.stages import StageActivity, StageReport
 from rayqueue.console.prometheus import KAFKA_FAMILIES, RAYQUEUE_FAMILIES
-from rayqueue.protocol.stages import StageActivity, StageReport
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api
 from tests.support.stored_stage import StoredStage

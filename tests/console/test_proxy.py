@@ -14,9 +14,9 @@ from rayqueue import Acl
 from rayqueue.cli.console import request_login_path
 from rayqueue.errors import ConfigError
 from rayqueue.testing import wait_until
+from tests.common.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.console.proxy import PREFIX, reverse_proxy
 from tests.console.support import Api
-from tests.security.support import PASSWORD, TOKEN, SecureEnv
 
 
 @pytest.fixture

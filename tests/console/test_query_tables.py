@@ -10,7 +10,7 @@ import numpy as np
 import pyarrow as pa
 import pytest
 
-from rayqueue._internal.clock import wall_ms
+from rayqueue.common.util.clock import wall_ms
 from rayqueue.console.query_source import QueryRequest, RecordSource
 from rayqueue.console.reader import RecordSelection
 from rayqueue.errors import AmbiguousKey, MissingKey, RangeChanged

@@ -9,8 +9,8 @@ import pyarrow as pa
 import pytest
 
 import rayqueue
+from tests.common.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.console.support import Api, Response
-from tests.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.support.env import TIMEOUT, take, unique_name
 from tests.support.queue_support import reject
 

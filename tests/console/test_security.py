@@ -13,8 +13,8 @@ import trustme
 
 import rayqueue
 from rayqueue.cli.console import request_login_path
+from rayqueue.common.security.token_proof import ticket_for
 from rayqueue.console import connection, security
-from rayqueue.security.token_proof import ticket_for
 from rayqueue.testing import InProcessCluster
 from tests.console.support import Api, Response
 

@@ -22,8 +22,8 @@ from rayqueue.console.reader_threads import MAX_READERS_PER_USER
 from rayqueue.errors import AuthenticationError, TopicAuthorizationFailed
 from rayqueue.server.network import guesses
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.common.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.console.support import Api
-from tests.security.support import PASSWORD, TOKEN, SecureEnv
 from tests.support.env import take, unique_name
 from tests.support.stored_stage import store_ended_stage
 

@@ -9,9 +9,9 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import Full, Queue, ShareConsumer, admin
+from rayqueue.common.protocol.transactions import AddToTransactionResponse
 from rayqueue.console import listing, query_worker, views
 from rayqueue.console.reader import RecordSelection
-from rayqueue.protocol.transactions import AddToTransactionResponse
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Scrape

@@ -7,8 +7,8 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.protocol.versions import NEWEST_VERSION
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.protocol.versions import NEWEST_VERSION
 from tests.formats import rules
 from tests.formats.layouts import current_layouts
 

@@ -19,10 +19,10 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 import pyarrow as pa
 
-from rayqueue.config.settings import Config
-from rayqueue.metadata.records import ClusterRecord
-from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.protocol.versions import versioned_fields
+from rayqueue.common.config.settings import Config
+from rayqueue.common.metadata.records import ClusterRecord
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.protocol.versions import versioned_fields
 
 Layouts = Iterator[tuple[str, str]]
 

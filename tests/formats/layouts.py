@@ -24,10 +24,9 @@ import pyarrow as pa
 
 import rayqueue
 import rayqueue.aio
-import rayqueue.protocol
+import rayqueue.common.protocol
 import rayqueue.serve
 from rayqueue import errors
-from rayqueue._internal import dependencies, file_locks
 from rayqueue.actors.deployment import local_ray, nodes, portable, ray_actors
 from rayqueue.actors.partition_replica import ShutdownState
 from rayqueue.actors.runtime import coordinator_directory, cpus
@@ -35,60 +34,61 @@ from rayqueue.actors.runtime.coordinator_directory import CoordinatorAddresses, 
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.consumer import message
 from rayqueue.client.queue.optional_ray import new_object_ref
-from rayqueue.config import names
-from rayqueue.config.broker import BrokerConfig, LiveConfig
-from rayqueue.config.group import GroupConfig
-from rayqueue.config.topic import TopicConfig
-from rayqueue.data.stream import StartedDataset
-from rayqueue.data.topic_range import TopicRange
-from rayqueue.data.train import TrainIterator
-from rayqueue.data.train_processes import Role
-from rayqueue.data.train_source import TrainingSource
-from rayqueue.data.transaction import TransactionPlan
-from rayqueue.data.writer import STRIPE_ROWS, task_producer_id
-from rayqueue.format import backup, batch_header, ipc
-from rayqueue.format.log import checkpoint, segment
-from rayqueue.format.schema import column_types
-from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.format.schema.schemas import serialize_schema
-from rayqueue.format.tiered import manifests, parquet_files
-from rayqueue.format.tiered.parquet_columns import file_layout
-from rayqueue.health.stages import StageStatus
-from rayqueue.ingest import files, kafka_api
-from rayqueue.metadata import records as metadata_records, state as metadata_state
-from rayqueue.net import framing
-from rayqueue.protocol import controller, dead_letters, groups, ledger, metrics, replica, share, transactions
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.groups import STREAM_MARK, TRANSACTION_MARK
-from rayqueue.protocol.ledger import shard_of
-from rayqueue.protocol.stage_progress import StageProgress
-from rayqueue.ray_api import named_actors
-from rayqueue.security.delegation import Delegation
+from rayqueue.common.config import names
+from rayqueue.common.config.broker import BrokerConfig, LiveConfig
+from rayqueue.common.config.group import GroupConfig
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format import backup, batch_header, ipc
+from rayqueue.common.format.log import checkpoint, segment
+from rayqueue.common.format.schema import column_types
+from rayqueue.common.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.format.schema.schemas import serialize_schema
+from rayqueue.common.format.tiered import manifests, parquet_files
+from rayqueue.common.format.tiered.parquet_columns import file_layout
+from rayqueue.common.health.stages import StageStatus
+from rayqueue.common.metadata import records as metadata_records, state as metadata_state
+from rayqueue.common.network import framing
+from rayqueue.common.protocol import controller, dead_letters, groups, ledger, metrics, replica, share, transactions
+from rayqueue.common.protocol.api import Api
+from rayqueue.common.protocol.groups import STREAM_MARK, TRANSACTION_MARK
+from rayqueue.common.protocol.ledger import shard_of
+from rayqueue.common.protocol.stage_progress import StageProgress
+from rayqueue.common.ray import named_actors
+from rayqueue.common.security.delegation import Delegation
+from rayqueue.common.util import dependencies, file_locks
+from rayqueue.pipelines.datasets.stream import StartedDataset
+from rayqueue.pipelines.datasets.topic_range import TopicRange
+from rayqueue.pipelines.datasets.train import TrainIterator
+from rayqueue.pipelines.datasets.train_processes import Role
+from rayqueue.pipelines.datasets.train_source import TrainingSource
+from rayqueue.pipelines.datasets.transaction import TransactionPlan
+from rayqueue.pipelines.datasets.writer import STRIPE_ROWS, task_producer_id
+from rayqueue.pipelines.sources import files, kafka_api
+from rayqueue.pipelines.stages import api as stage_api, messages as stage_messages
+from rayqueue.pipelines.stages.actors import StageSupervisor, StageWorkerActor
+from rayqueue.pipelines.stages.control import supervisor_handle
+from rayqueue.pipelines.stages.control.supervisor import Supervisor
+from rayqueue.pipelines.stages.failures import FailureReport, Verdict
+from rayqueue.pipelines.stages.spec import StageSpec
+from rayqueue.pipelines.stages.worker.service import WorkerService
+from rayqueue.pipelines.stages.worker.threads import WorkerReport
 from rayqueue.serve import messages as serve_messages, result_store
 from rayqueue.serve.backlog import BacklogMonitor
-from rayqueue.server import data_files, options
+from rayqueue.server.cluster import options
 from rayqueue.server.controller.drains import RemoveBroker
 from rayqueue.server.controller.recovery import QuorumRecovery
 from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.coordinator_runtime.records import RUNTIME_CODEC
-from rayqueue.server.data_files import BrokerIdentity, KnownCoordinators
 from rayqueue.server.groups import records as group_records
 from rayqueue.server.raft import messages as raft_messages, storage as raft_storage
 from rayqueue.server.replication.producer_state import ProducerSnapshot
 from rayqueue.server.replication.scrubber import ScrubberState
 from rayqueue.server.share import coordinator as share_coordinator
-from rayqueue.server.storage import journal_file, journal_replay, log as storage_log, quarantine
+from rayqueue.server.storage import data_files, journal_file, journal_replay, log as storage_log, quarantine
+from rayqueue.server.storage.data_files import BrokerIdentity, KnownCoordinators
 from rayqueue.server.tiering import iceberg_catalog, iceberg_table
 from rayqueue.server.transactions import records as transaction_records
-from rayqueue.stage import api as stage_api, messages as stage_messages
-from rayqueue.stage.actors import StageSupervisor, StageWorkerActor
-from rayqueue.stage.control import supervisor_handle
-from rayqueue.stage.control.supervisor import Supervisor
-from rayqueue.stage.failures import FailureReport, Verdict
-from rayqueue.stage.spec import StageSpec
-from rayqueue.stage.worker.service import WorkerService
-from rayqueue.stage.worker.threads import WorkerReport
 from tests.formats import describe
 from tests.formats.describe import Layouts, encoding
 
@@ -114,7 +114,7 @@ EXAMPLE_COLUMNS = pa.schema(
 def native_apis() -> list[Api[Any, Any]]:
     """Returns the declarations of all native RPCs, ordered by key."""
     found = set()
-    for module in pkgutil.iter_modules(rayqueue.protocol.__path__, "rayqueue.protocol."):
+    for module in pkgutil.iter_modules(rayqueue.common.protocol.__path__, "rayqueue.common.protocol."):
         found |= {value for value in vars(importlib.import_module(module.name)).values() if isinstance(value, Api)}
     return sorted(found, key=lambda api: (api.key, api.name))
 

@@ -20,8 +20,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rayqueue.protocol.api import AUTHENTICATE, HANDSHAKE, Api
-from rayqueue.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
+from rayqueue.client.stored_paths import current_module
+from rayqueue.common.protocol.api import AUTHENTICATE, HANDSHAKE, Api
+from rayqueue.common.protocol.features import FIRST_LEVEL, THIS_RELEASE, Release
 from tests.formats.describe import FIELD, OPTIONAL
 
 DIRECTORY = Path(__file__).parent
@@ -93,7 +94,14 @@ def read_releases(directory: Path = DIRECTORY, digests: Mapping[str, str] = DIGE
                 f"published/{version}.json does not match DIGESTS in tests/formats/rules.py. Restore it from git. "
                 "If you have just published it, add the line that the command has printed."
             )
-    return [msgspec.json.decode(content, type=PublishedRelease) for content in contents.values()]
+    texts = [_PATH.sub(_current_path, content.decode()) for content in contents.values()]
+    return [msgspec.json.decode(text, type=PublishedRelease) for text in texts]
+
+
+def _current_path(path: re.Match[str]) -> str:
+    """Returns the path under which a queue finds the class that a stored item names."""
+    module, name = path[0].split(":")
+    return f"{current_module(module, name)}:{name}"
 
 
 def digest(content: bytes) -> str:

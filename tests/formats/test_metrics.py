@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from rayqueue.protocol.health import ProcessHealth, ProcessReport
-from rayqueue.protocol.metrics import METRICS, Histogram, ProcessMetrics
+from rayqueue.common.protocol.health import ProcessHealth, ProcessReport
+from rayqueue.common.protocol.metrics import METRICS, Histogram, ProcessMetrics
 
 WITHOUT_NAMES = ProcessMetrics(ProcessHealth(ProcessReport("broker", 1, "a", "running")), Histogram(), {}, {})
 WITH_NAMES = msgspec.structs.replace(

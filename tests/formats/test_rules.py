@@ -14,13 +14,13 @@ import pytest
 
 from rayqueue import errors
 from rayqueue.client.queue.handle import QueueHandle
-from rayqueue.format.tiered import parquet_columns
-from rayqueue.health.stages import StageStatus
-from rayqueue.protocol import share
-from rayqueue.protocol.api import Api, Empty
-from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.protocol.versions import ApiMessage, Since
-from rayqueue.stage.spec import StageSpec
+from rayqueue.common.format.tiered import parquet_columns
+from rayqueue.common.health.stages import StageStatus
+from rayqueue.common.protocol import share
+from rayqueue.common.protocol.api import Api, Empty
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.protocol.versions import ApiMessage, Since
+from rayqueue.pipelines.stages.spec import StageSpec
 from tests.formats import describe, rules
 from tests.formats.__main__ import refresh
 from tests.formats.layouts import current_layouts, native_apis
@@ -189,7 +189,7 @@ def test_published_class_cannot_move():
 
 def test_path_that_is_missing_is_found():
     broken = ["rayqueue.errors:Missing", "rayqueue.missing:Voter"]
-    assert rules.broken_paths([*broken, "rayqueue.metadata.voter:Voter"]) == broken
+    assert rules.broken_paths([*broken, "rayqueue.common.metadata.voter:Voter"]) == broken
 
 
 # Changes of the real code
@@ -208,7 +208,7 @@ def test_changes_of_the_code_reach_the_rules(monkeypatch):
         ("header: DEAD_LETTER_TOPIC", Rule.CHANGED),
         ("object store, version 1: typed Parquet columns", Rule.CHANGED),
         ("transactional id of a stage's worker", Rule.CHANGED),
-        ("pickle rayqueue.health.stages:StageStatus, field is_blocked", Rule.CHANGED),
+        ("pickle rayqueue.common.health.stages:StageStatus, field is_blocked", Rule.CHANGED),
         ("pickle rayqueue.client.queue.handle:QueueHandle, field added", Rule.NO_DEFAULT),
     }
 

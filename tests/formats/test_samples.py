@@ -27,25 +27,25 @@ import pytest
 
 import rayqueue
 import rayqueue.aio
-from rayqueue._internal.files import OsFiles
 from rayqueue.actors import partition_replica
 from rayqueue.client.queue.pickling import unpickle
-from rayqueue.data.stream import RangeConsumer, Trigger
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.protocol.stage_progress import StageProgress
+from rayqueue.common.util.files import OsFiles
 from rayqueue.errors import TopicAuthorizationFailed
-from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.protocol.stage_progress import StageProgress
+from rayqueue.pipelines.datasets.stream import RangeConsumer, Trigger
+from rayqueue.pipelines.stages.spec import StageSpec
 from rayqueue.serve.messages import ArgumentFormat, TaskId, decode_message
 from rayqueue.serve.result_store import ResultStore, TaskStatus
 from rayqueue.server.controller.recovery import replay_log
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.storage import RaftStorage, read_state
 from rayqueue.server.share.active_partition import ShareServices
-from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.backlog.support import expect_start
 from tests.formats.samples import Sample
-from tests.ingest.integration.support import file_source
-from tests.stage.integration.support import running
+from tests.pipelines.sources.integration.support import file_source
+from tests.pipelines.stages.integration.support import running
+from tests.server.backlog.support import expect_start
 from tests.support.env import TIMEOUT, Env
 
 SAMPLE_0_2 = Sample("0.2")

@@ -53,16 +53,16 @@ socket.gethostname = lambda: "sample"  # The members of a group store their host
 import rayqueue
 import rayqueue.actors.coordinator
 import rayqueue.aio
-from rayqueue.data.stream import RangeConsumer, Trigger
-from rayqueue.health.stages import StageStatus
-from rayqueue.protocol.stages import ControlChange, Deployment
+from rayqueue.common.health.stages import StageStatus
+from rayqueue.common.protocol.stages import ControlChange, Deployment
+from rayqueue.pipelines.datasets.stream import RangeConsumer, Trigger
+from rayqueue.pipelines.stages.spec import StageSpec
 from rayqueue.serve.messages import ArgumentFormat, TaskMessage
 from rayqueue.serve.result_store import ResultStore, TaskStatus
-from rayqueue.stage.spec import StageSpec
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.formats.samples import Sample
-from tests.ingest.integration.support import file_source
-from tests.stage.integration.support import running
+from tests.pipelines.sources.integration.support import file_source
+from tests.pipelines.stages.integration.support import running
 from tests.support.env import Env
 from tests.support.stored_stage import StoredStage
 

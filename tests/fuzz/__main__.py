@@ -15,7 +15,7 @@ import sysconfig
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[2]
-CODEC = ROOT / "rayqueue/format/codec"
+CODEC = ROOT / "rayqueue/common/format/codec"
 # The two checks that are disabled need type information which the interpreter lacks.
 SANITIZERS = ["-fsanitize=address,undefined,fuzzer-no-link", "-fno-sanitize=function,vptr", "-fno-sanitize-recover=all"]
 

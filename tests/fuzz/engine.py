@@ -24,7 +24,7 @@ class InstrumentedExtensionFinder:
         self._path = path
 
     def find_spec(self, name: str, *_: object) -> importlib.machinery.ModuleSpec | None:
-        is_extension = name == "rayqueue.format.codec._compiled"
+        is_extension = name == "rayqueue.common.format.codec._compiled"
         return importlib.util.spec_from_file_location(name, self._path) if is_extension else None
 
 
@@ -45,7 +45,7 @@ def main() -> None:
     sys.meta_path.insert(0, InstrumentedExtensionFinder(extension))
     targets = importlib.import_module("tests.fuzz.targets")
     # libFuzzer keeps only inputs that reach instrumented code, and `fuzz_compressed_file` never calls the extension.
-    instrument(importlib.import_module("rayqueue.format.log.seekable"))
+    instrument(importlib.import_module("rayqueue.common.format.log.seekable"))
     if wanted != "all":
         targets.select(wanted.split(","))
     if wanted == "all" or "fuzz_produce_requests" in wanted:

@@ -1,8 +1,8 @@
 """The functions that the fuzzer calls, and their first inputs.
 
 The first byte of an input selects a target. The target repairs the checksums and the lengths that would reject nearly
-every mutation, and passes the result to the checks in `tests.codec.twins` or `tests.kafka.produce_twins`. Any
-exception is a finding.
+every mutation, and passes the result to the checks in `tests.common.codec.twins` or
+`tests.server.kafka.produce_twins`. Any exception is a finding.
 """
 
 from __future__ import annotations
@@ -22,11 +22,10 @@ import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import to_python_or_scalars
 from rayqueue.client.conversion.integrity import check_table
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RayQueueError, RecordTooLarge, SchemaMismatch
-from rayqueue.format import ipc
-from rayqueue.format.batch_header import (
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format import ipc
+from rayqueue.common.format.batch_header import (
     CONTROL_BATCH,
     ENTRY_SIZE,
     LAYOUT_ATTRIBUTES,
@@ -38,25 +37,33 @@ from rayqueue.format.batch_header import (
     pack_entry,
     parse_entries,
 )
-from rayqueue.format.codec import plain, wire_crc
-from rayqueue.format.codec.types import KAFKA_CODECS
-from rayqueue.format.log import seekable
-from rayqueue.format.log.batches import encode_batch, with_offsets
-from rayqueue.format.log.projection import layout_converter
-from rayqueue.format.schema.column_types import ColumnType, offset_width
-from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory, timestamp_position
-from rayqueue.format.schema.schema_changes import ROOT_ID, AddField, DropField, RenameField, SchemaUpdate, WidenField
-from rayqueue.format.schema.schemas import DEFAULT_SCHEMA, serialize_schema
-from rayqueue.protocol.kafka import apis, records
-from rayqueue.protocol.kafka.json_records import JsonCodec
-from rayqueue.protocol.replica import ProduceBatch
+from rayqueue.common.format.codec import plain, wire_crc
+from rayqueue.common.format.codec.types import KAFKA_CODECS
+from rayqueue.common.format.log import seekable
+from rayqueue.common.format.log.batches import encode_batch, with_offsets
+from rayqueue.common.format.log.projection import layout_converter
+from rayqueue.common.format.schema.column_types import ColumnType, offset_width
+from rayqueue.common.format.schema.log_schema import UNTYPED_SCHEMA, LogSchema, SchemaHistory, timestamp_position
+from rayqueue.common.format.schema.schema_changes import (
+    ROOT_ID,
+    AddField,
+    DropField,
+    RenameField,
+    SchemaUpdate,
+    WidenField,
+)
+from rayqueue.common.format.schema.schemas import DEFAULT_SCHEMA, serialize_schema
+from rayqueue.common.protocol.kafka import apis, records
+from rayqueue.common.protocol.kafka.json_records import JsonCodec
+from rayqueue.common.protocol.replica import ProduceBatch
+from rayqueue.errors import CorruptRecord, InvalidRecord, ProtocolError, RayQueueError, RecordTooLarge, SchemaMismatch
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
-from tests.codec import twins
-from tests.codec.json_samples import SAMPLES
-from tests.codec.twins import NO_LIMIT, NOW_MS, header_of, kafka_payload
-from tests.kafka import produce_twins
-from tests.kafka.produce_twins import TwinServers, check_decoding, decode_request, produce_frame
-from tests.kafka.support import build_batch, compress_batch
+from tests.common.codec import twins
+from tests.common.codec.json_samples import SAMPLES
+from tests.common.codec.twins import NO_LIMIT, NOW_MS, header_of, kafka_payload
+from tests.server.kafka import produce_twins
+from tests.server.kafka.produce_twins import TwinServers, check_decoding, decode_request, produce_frame
+from tests.server.kafka.support import build_batch, compress_batch
 from tests.support.schemas import typed_definition, typed_history
 
 _MAX_BYTES = 1 << 16
@@ -464,7 +471,7 @@ def _leader_accepts(history: SchemaHistory, schema: LogSchema, attributes: int, 
         return outcome if isinstance(outcome, type) else None
 
     for config in (_COMPACTED_AT_ANY_TIME, _PERMISSIVE):
-        with mock.patch("rayqueue.format.codec.SMALL_BATCH_BYTES", -1):
+        with mock.patch("rayqueue.common.format.codec.SMALL_BATCH_BYTES", -1):
             by_arrow = rejection(config)
         assert rejection(config) == by_arrow
     return by_arrow is None

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from rayqueue.format import codec
-from tests.codec.twins import compiled, converter_of
+from rayqueue.common.format import codec
+from tests.common.codec.twins import compiled, converter_of
 from tests.fuzz import targets
 from tests.support.seeds import seeded_random
 

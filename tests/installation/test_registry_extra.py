@@ -14,10 +14,10 @@ import pytest
 import rayqueue
 from rayqueue import errors
 from rayqueue.testing import InProcessCluster, wait_until
+from tests.client.decoding.support import encode_avro, frame, record
 from tests.console.support import Api
-from tests.decoding.support import encode_avro, frame, record
 from tests.installation.support import add_old_version
-from tests.registry.support import Rest
+from tests.server.schema_registry.support import Rest
 from tests.support.cli_support import Cli
 from tests.support.env import TIMEOUT, Env, take
 

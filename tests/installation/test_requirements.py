@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 
 from rayqueue import errors
-from rayqueue._internal import dependencies
-from rayqueue._internal.dependencies import Dependency, Package
+from rayqueue.common.util import dependencies
+from rayqueue.common.util.dependencies import Dependency, Package
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = runpy.run_path(str(ROOT / ".ci/requirements.py"))

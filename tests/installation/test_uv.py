@@ -20,11 +20,11 @@ import uv
 from ray.cluster_utils import Cluster
 
 import rayqueue
+from rayqueue.common.ray import environments
+from rayqueue.common.ray.environments import HEAD_RESOURCE
 from rayqueue.errors import BrokerNotAvailable, ConfigError, StageFailed
-from rayqueue.ray_api import environments
-from rayqueue.ray_api.environments import HEAD_RESOURCE
-from rayqueue.stage import deployment
-from rayqueue.stage.control import resources
+from rayqueue.pipelines.stages import deployment
+from rayqueue.pipelines.stages.control import resources
 from tests.support.env import Env
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]

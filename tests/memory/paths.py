@@ -23,7 +23,7 @@ import pytest
 
 from rayqueue import Empty, Full, Queue, ShareConsumer, aio
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.kafka.support import KafkaEnv, build_batch, replace_payload
+from tests.server.kafka.support import KafkaEnv, build_batch, replace_payload
 from tests.support.env import TIMEOUT, unique_name
 
 ROUNDS = 5

@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import rayqueue
+from rayqueue.common.health.status import ClusterStatus, ProcessStatus
 from rayqueue.errors import ClusterNotRunning
-from rayqueue.health.status import ClusterStatus, ProcessStatus
 from tests.multihost.hosts import DISK, TIMEOUT_S, Host, Network
 
 DATA_DIR = DISK / "data"

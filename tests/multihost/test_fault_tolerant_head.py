@@ -14,7 +14,7 @@ from unittest import mock
 import pytest
 
 import rayqueue
-from rayqueue.server.options import node_monitor_name
+from rayqueue.server.cluster.options import node_monitor_name
 from rayqueue.testing import wait_until
 from tests.multihost.blocking_head import BlockingHead
 from tests.multihost.hosts import DISK, Host, Network
@@ -106,7 +106,7 @@ def start_cluster() -> dict[str, str]:
 def wait_for_monitor_on_this_node() -> None:
     import ray
 
-    from rayqueue.ray_api import private
+    from rayqueue.common.ray import private
 
     wanted = (node_monitor_name(rayqueue.connect().name), "ALIVE", ray.get_runtime_context().get_node_id())
 
@@ -127,8 +127,8 @@ def deploy(name: str, supervisor_address: str, worker_address: str, share: float
     import ray
     from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-    from rayqueue.ray_api import private
-    from rayqueue.stage import deployment
+    from rayqueue.common.ray import private
+    from rayqueue.pipelines.stages import deployment
 
     def copy(batch: Any, _model: bytes) -> Any:
         Path(DISK, f"{name}.pid").write_text(str(os.getpid()))

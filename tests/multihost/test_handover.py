@@ -101,7 +101,7 @@ def describe(name: str) -> rayqueue.StageStatus:
 
 
 def wait_until_no_supervisor_remains() -> None:
-    from rayqueue.stage.control.supervisor_handle import actor_names
+    from rayqueue.pipelines.stages.control.supervisor_handle import actor_names
 
     wait_until(lambda: not actor_names(), WAIT_S, "the supervisors to end")
 

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 import rayqueue
-from rayqueue.protocol.features import THIS_RELEASE
+from rayqueue.common.protocol.features import THIS_RELEASE
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.deployment import builds
+from tests.actors import builds
 from tests.multihost.hosts import TIMEOUT_S, Host, HostError, Network
 from tests.multihost.ray_cluster import (
     BROKER_LABEL,

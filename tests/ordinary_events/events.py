@@ -37,7 +37,7 @@ from tests.ordinary_events.world import (
     Setup,
     World,
 )
-from tests.stage.ordinary_events import Stage
+from tests.pipelines.stages.ordinary_events import Stage
 from tests.support.foreign_server import foreign_server, ports_of_broker
 from tests.support.tiering_support import copy_stores
 
@@ -358,7 +358,7 @@ def cluster_is_restarted(app: Feature) -> None:
 
 @event(brokers=3)
 def brokers_are_restarted_in_turn(app: Feature) -> None:
-    """Stands for an upgrade too. `tests/deployment` tests the previous release."""
+    """Stands for an upgrade too. `tests/actors` tests the previous release."""
     world = app.world
     for broker_id in range(3):
         app.feed()

@@ -12,7 +12,7 @@ from typing import Any, ClassVar, NamedTuple
 import pyarrow as pa
 
 from rayqueue import Acl, errors
-from rayqueue._internal.error_text import causes
+from rayqueue.common.util.error_text import causes
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.ordinary_events.world import GROUP, PARTITIONS, PASSWORD, SOURCE, TIMEOUT, World, expire
 

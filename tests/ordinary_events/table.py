@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from tests.ingest.ordinary_events import FileSource, KafkaSource
+from tests.client.queue.ordinary_events import FAILED_QUEUE, ServeAdapter, WorkQueue
 from tests.ordinary_events.events import EVENTS
 from tests.ordinary_events.feature import Feature, Reported
 from tests.ordinary_events.features import ConsumerGroup, Stream, TieredTopic, TransactionalLoop
 from tests.ordinary_events.world import World
-from tests.queues.ordinary_events import FAILED_QUEUE, ServeAdapter, WorkQueue
-from tests.stage.ordinary_events import AsyncStage, Sink, Stage, UnorderedStage
+from tests.pipelines.sources.ordinary_events import FileSource, KafkaSource
+from tests.pipelines.stages.ordinary_events import AsyncStage, Sink, Stage, UnorderedStage
 
 
 class NotApplicable(NamedTuple):

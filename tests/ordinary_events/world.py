@@ -18,7 +18,7 @@ import rayqueue
 from rayqueue.server.backup.restore import RestoreMode
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.ordinary_events.dependency import Dependency
-from tests.wire.listener_support import free_first_port
+from tests.server.network.listener_support import free_first_port
 
 SOURCE, TARGET, GROUP = "orders", "results", "application"
 SCHEMA = pa.schema({"id": pa.int64()})

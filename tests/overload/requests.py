@@ -18,24 +18,26 @@ from typing import Any, NamedTuple
 
 from msgspec import inspect
 
-from rayqueue import protocol
-from rayqueue.net import framing
-from rayqueue.protocol import replica
-from rayqueue.protocol.api import AUTHENTICATE, HANDSHAKE, MAX_SHORT_LIST, Api, encode
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import KafkaApi
-from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
-from rayqueue.protocol.transactions import ProducerIdAndEpoch
+from rayqueue.common import protocol
+from rayqueue.common.network import framing
+from rayqueue.common.protocol import replica
+from rayqueue.common.protocol.api import AUTHENTICATE, HANDSHAKE, MAX_SHORT_LIST, Api, encode
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import KafkaApi
+from rayqueue.common.protocol.kafka.codec import MAX_ELEMENTS
+from rayqueue.common.protocol.transactions import ProducerIdAndEpoch
 from rayqueue.server.kafka.server import MAX_REQUEST_BYTES
-from tests.kafka.support import build_batch, produce_request, request_frame
-from tests.wire.client import Batch, records
+from tests.server.kafka.support import build_batch, produce_request, request_frame
+from tests.server.network.client import Batch, records
 
 Path = tuple[str, ...]
 
 ENCLOSING_LENGTH = 100
 RECORD_BYTES = 500_000
 
-_MODULES = [importlib.import_module(one.name) for one in pkgutil.iter_modules(protocol.__path__, "rayqueue.protocol.")]
+_MODULES = [
+    importlib.import_module(one.name) for one in pkgutil.iter_modules(protocol.__path__, "rayqueue.common.protocol.")
+]
 _DECLARED = {api.key: api for module in _MODULES for api in vars(module).values() if isinstance(api, Api)}
 _SETUP = (HANDSHAKE, AUTHENTICATE)
 NATIVE_APIS = [api for _, api in sorted(_DECLARED.items()) if not api.members_only and api not in _SETUP]

@@ -18,23 +18,23 @@ import ray
 
 import rayqueue
 from rayqueue.cluster import Cluster
+from rayqueue.common.format import codec
+from rayqueue.common.network import framing
+from rayqueue.common.network.addresses import format_address
+from rayqueue.common.protocol import controller, groups, replica, share, transactions
+from rayqueue.common.protocol.api import AUTHENTICATE, AuthenticateMessage, HandshakeRequest, encode
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.codec import MAX_ELEMENTS
 from rayqueue.console.app import MAX_REQUEST_BYTES as MAX_HTTP_BODY_BYTES
 from rayqueue.errors import ConcurrentTransactions, NotGroupCoordinator
-from rayqueue.format import codec
-from rayqueue.net import framing
-from rayqueue.net.addresses import format_address
-from rayqueue.protocol import controller, groups, replica, share, transactions
-from rayqueue.protocol.api import AUTHENTICATE, AuthenticateMessage, HandshakeRequest, encode
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.codec import MAX_ELEMENTS
 from rayqueue.server.kafka.produce import MAX_INLINE_REQUEST_BYTES
 from rayqueue.server.network.http import MAX_BODY_BYTES
 from rayqueue.server.replication.replica_manager import BATCHES_PER_STEP
 from rayqueue.testing import wait_until
-from tests.kafka.support import FETCH_VERSION, PRODUCE_VERSION, build_batch, fetch_request, request_frame
 from tests.overload.flood import Flood
 from tests.overload.requests import KAFKA_APIS, NATIVE_APIS, Target, kafka_frames, native_frame, native_frames
-from tests.registry.support import Rest
+from tests.server.kafka.support import FETCH_VERSION, PRODUCE_VERSION, build_batch, fetch_request, request_frame
+from tests.server.schema_registry.support import Rest
 from tests.support.local_ray import local_ray
 from tests.support.raw_connection import RawConnection, call
 from tests.support.ray_processes import RAY_TIMEOUT

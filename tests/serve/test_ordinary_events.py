@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from tests.client.queue.ordinary_events import ServeAdapter
 from tests.ordinary_events.table import pairs, run_pair
-from tests.queues.ordinary_events import ServeAdapter
 
 
 @pytest.mark.timeout(180)

@@ -18,28 +18,28 @@ from multiprocessing import get_context
 from typing import Any
 
 from rayqueue.actors.runtime.cpus import usable_cpus
-from tests.backlog.simulation import holds, mutants as holds_mutants, retention
-from tests.backup.simulation import mutants as backups_mutants, simulation as backups
-from tests.controller.simulation import simulation as coordinators
-from tests.groups.simulation import mutants as groups_mutants, simulation as groups
-from tests.ingest.simulation import mutants as sources_mutants, simulation as sources
-from tests.ingest.simulation.documents import Documents
-from tests.ingest.simulation.files import Files, OverwrittenFiles
-from tests.ingest.simulation.kafka import Kafka
-from tests.ingest.simulation.moved_files import MovedFiles, MovedObjects
-from tests.queues.simulation import mutants as shares_mutants, simulation as shares
-from tests.queues.simulation.worker_pool import WorkerPool
-from tests.raft.simulation import mutants as quorum_mutants, simulation as quorum
-from tests.replication.simulation import (
+from tests.client.queue.simulation import mutants as shares_mutants, simulation as shares
+from tests.client.queue.simulation.worker_pool import WorkerPool
+from tests.pipelines.sources.simulation import mutants as sources_mutants, simulation as sources
+from tests.pipelines.sources.simulation.documents import Documents
+from tests.pipelines.sources.simulation.files import Files, OverwrittenFiles
+from tests.pipelines.sources.simulation.kafka import Kafka
+from tests.pipelines.sources.simulation.moved_files import MovedFiles, MovedObjects
+from tests.pipelines.stages.simulation import mutants as stages_mutants, simulation as stages, trials
+from tests.pipelines.stages.simulation.control import mutants as releases_mutants, simulation as releases
+from tests.server.backlog.simulation import holds, mutants as holds_mutants, retention
+from tests.server.backup.simulation import mutants as backups_mutants, simulation as backups
+from tests.server.controller.simulation import simulation as coordinators
+from tests.server.groups.simulation import mutants as groups_mutants, simulation as groups
+from tests.server.raft.simulation import mutants as quorum_mutants, simulation as quorum
+from tests.server.replication.simulation import (
     mutants as partitions_mutants,
     power_failures,
     simulation as partitions,
     two_faults,
 )
+from tests.server.transactions.simulation import mutants as transactions_mutants, simulation as transactions
 from tests.simulation.framework import Mutants, Result, planted
-from tests.stage.simulation import mutants as stages_mutants, simulation as stages, trials
-from tests.stage.simulation.control import mutants as releases_mutants, simulation as releases
-from tests.transactions.simulation import mutants as transactions_mutants, simulation as transactions
 
 SIMULATIONS: Mapping[str, Any] = {
     "quorum": quorum.Simulation,

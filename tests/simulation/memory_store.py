@@ -5,8 +5,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 
-from rayqueue.format import ipc
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
+from rayqueue.common.format import ipc
+from rayqueue.common.format.tiered.store import ObjectExists, ObjectMissing
 
 
 class MemoryStore:

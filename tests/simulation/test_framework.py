@@ -6,7 +6,7 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from tests.replication.simulation.file_system import SimulatedFiles
+from tests.server.replication.simulation.file_system import SimulatedFiles
 from tests.simulation.framework import Clock, Disk, Injected, Nemesis, Network, Process, Scheduler, Trace, between
 
 

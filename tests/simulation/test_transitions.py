@@ -9,11 +9,11 @@ from typing import Any
 import pytest
 
 from rayqueue.client.consumer import membership
+from rayqueue.common.protocol.groups import LEAVE_EPOCH
 from rayqueue.errors import FencedInstance, UnknownMember
-from rayqueue.protocol.groups import LEAVE_EPOCH
 from rayqueue.server.raft import raft
-from tests.clients.unit.scripted_group import ScriptedClient
-from tests.raft.simulation.simulation import Simulation as Quorum
+from tests.client.unit.scripted_group import ScriptedClient
+from tests.server.raft.simulation.simulation import Simulation as Quorum
 from tests.support.seeds import seeded_random
 
 Transitions = set[tuple[str, str]]

@@ -1,7 +1,7 @@
 """The expected size of a stored batch."""
 
-from rayqueue.format.batch_header import COMPRESSION_MASK
-from rayqueue.format.ipc import LogBatch, compressed_message_size
+from rayqueue.common.format.batch_header import COMPRESSION_MASK
+from rayqueue.common.format.ipc import LogBatch, compressed_message_size
 
 
 def decompressed_size(batch: LogBatch) -> int:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.format.schema.column_types import offset_width
+from rayqueue.common.format.schema.column_types import offset_width
 
 TYPES_WITH_OFFSETS = [
     *(pa.string(), pa.large_string(), pa.binary(), pa.large_binary()),

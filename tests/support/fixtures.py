@@ -15,7 +15,7 @@ import rayqueue
 from rayqueue.client.producer import core as producer_core
 from rayqueue.server.replication.apis import ProduceSession
 from rayqueue.testing import InProcessCluster
-from tests.security.support import TOKEN, SecureEnv
+from tests.common.security.support import TOKEN, SecureEnv
 from tests.support import asyncio_adapters, env as support, tiering_support
 from tests.support.env import Env, unique_name
 
@@ -135,7 +135,7 @@ def dependency_in_workers(ray_connection: None) -> Iterator[None]:
     from ray import cloudpickle
 
     from tests.ordinary_events import dependency
-    from tests.stage import models
+    from tests.pipelines.stages import models
 
     for module in (dependency, models):
         cloudpickle.register_pickle_by_value(module)

@@ -10,11 +10,11 @@ from typing import Any
 
 import pyarrow as pa
 
+from rayqueue.common.network import framing
+from rayqueue.common.network.framing import NO_CLIENT_ID, REQUEST_HEADER, RESPONSE_HEADER, RESPONSE_HEADER_END, SIZE
+from rayqueue.common.network.handshake import Handshake
+from rayqueue.common.protocol.api import AUTHENTICATE, HANDSHAKE, Api, AuthenticateMessage, HandshakeRequest, encode
 from rayqueue.errors import BrokerNotAvailable, RequestTimeout, from_code
-from rayqueue.net import framing
-from rayqueue.net.framing import NO_CLIENT_ID, REQUEST_HEADER, RESPONSE_HEADER, RESPONSE_HEADER_END, SIZE
-from rayqueue.net.handshake import Handshake
-from rayqueue.protocol.api import AUTHENTICATE, HANDSHAKE, Api, AuthenticateMessage, HandshakeRequest, encode
 
 TIMEOUT_S = 30.0
 

@@ -6,9 +6,9 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.format.schema.schemas import opaque_columns, serialize_schema
+from rayqueue.common.format.schema.log_schema import LogSchema, SchemaHistory
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.format.schema.schemas import opaque_columns, serialize_schema
 
 
 def typed_definition(columns: Any, key_column: str = "") -> SchemaDefinition:

@@ -10,9 +10,9 @@ from rayqueue import Producer
 from rayqueue.client.admin import groups, stages
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.network.drivers import BlockingDriver
-from rayqueue.config.clients import AdminConfig
-from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
-from rayqueue.protocol.stages import Deployment, StageEntry, StageReport, UpdateStageRequest
+from rayqueue.common.config.clients import AdminConfig
+from rayqueue.common.protocol.dead_letters import Failure, RecordContent, build_dead_letter
+from rayqueue.common.protocol.stages import Deployment, StageEntry, StageReport, UpdateStageRequest
 from tests.support.env import TIMEOUT, unique_name
 from tests.support.transaction_support import commit_stage_progress
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 import rayqueue
-from rayqueue.data.reader import RangeReader
-from rayqueue.data.topic_range import Slice
+from rayqueue.pipelines.datasets.reader import RangeReader
+from rayqueue.pipelines.datasets.topic_range import Slice
 from rayqueue.testing import InProcessCluster
 from tests.tables.support import (
     EAGER_CLEANER,

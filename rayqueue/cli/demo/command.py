@@ -6,9 +6,9 @@ from pathlib import Path
 
 import click
 
-from rayqueue._internal.dependencies import DEMO
 from rayqueue.cli import output
 from rayqueue.cli.options import examples
+from rayqueue.common.util.dependencies import DEMO
 
 
 @click.command(epilog=examples("rayqueue demo", "rayqueue demo --console", "rayqueue demo --data-dir flights"))

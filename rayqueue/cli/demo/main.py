@@ -19,11 +19,11 @@ import pyarrow.compute as pc
 from rich.console import Console
 
 import rayqueue
-from rayqueue._internal.commands import command_line
 from rayqueue.cli.demo import data, pipeline, report
 from rayqueue.cli.demo.pipeline import Settings, Stages
 from rayqueue.cli.demo.report import Check
 from rayqueue.cluster import Cluster
+from rayqueue.common.util.commands import command_line
 from rayqueue.errors import RayQueueError, RequestTimeout
 
 # The demo gives up after this time without progress.

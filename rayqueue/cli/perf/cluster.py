@@ -21,8 +21,6 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from rayqueue._internal.commands import advised
-from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.actors.deployment.nodes import NodeReport, list_nodes
 from rayqueue.admin import AdminClient
 from rayqueue.cli import output
@@ -31,11 +29,13 @@ from rayqueue.cli.perf.ray_clients import RayClients
 from rayqueue.cli.perf.throughput import Transfer
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import PartitionDescription
-from rayqueue.config.settings import size_text
-from rayqueue.data.connection import MetadataClient
+from rayqueue.common.config.settings import size_text
+from rayqueue.common.protocol.backlog import CHECK_ROOM, CheckRoomRequest
+from rayqueue.common.ray.environments import PROCESS_TIMEOUT_S
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.interrupts import deferred_interrupts
 from rayqueue.errors import RayQueueError, StorageError
-from rayqueue.protocol.backlog import CHECK_ROOM, CheckRoomRequest
-from rayqueue.ray_api.environments import PROCESS_TIMEOUT_S
+from rayqueue.pipelines.datasets.connection import MetadataClient
 
 MAX_DEFAULT_CLIENTS = 16
 PARTITIONS_PER_REPLICA_ACTOR = 2

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from rayqueue._internal.commands import advised
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
+from rayqueue.common.util.commands import advised
 from rayqueue.errors import ClusterNotRunning, RayQueueError, TopicAlreadyExists
 
 if TYPE_CHECKING:
@@ -341,8 +341,8 @@ def cluster(
     """
     output.reserve_stdout()
     from rayqueue.cli.perf.cluster import ClusterMeasurement, Options, print_report
-    from rayqueue.data.connection import connect
-    from rayqueue.ray_api import ray_session
+    from rayqueue.common.ray import ray_session
+    from rayqueue.pipelines.datasets.connection import connect
 
     producer_settings = {"acks": acks, "linger.ms": linger, "compression.type": compression}
     with contextlib.ExitStack() as stack:

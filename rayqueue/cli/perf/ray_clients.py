@@ -12,12 +12,12 @@ import pyarrow.compute as pc
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
-from rayqueue._internal.error_text import last_line
-from rayqueue._internal.interrupts import deferred_interrupts
 from rayqueue.cli.perf.clients import RayqueueReader, RayqueueWriter
 from rayqueue.cli.perf.latency import receive_latencies, send_at_rate, use_precise_timers
 from rayqueue.cli.perf.payload import random_table
 from rayqueue.cli.perf.throughput import READ_TIMEOUT_S, Transfer, produce_records, produce_tables, value_pool
+from rayqueue.common.util.error_text import last_line
+from rayqueue.common.util.interrupts import deferred_interrupts
 from rayqueue.consumer import Consumer
 from rayqueue.errors import RayQueueError
 from rayqueue.server.controller.planner import RayNode

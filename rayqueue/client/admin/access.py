@@ -9,13 +9,13 @@ from typing import Any
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.arguments import limited_list
-from rayqueue.config import clients
+from rayqueue.common.config import clients
+from rayqueue.common.protocol import security
+from rayqueue.common.protocol.api import MAX_SHORT_LIST
+from rayqueue.common.security.acls import Acl, AclFilter, check_user_name
+from rayqueue.common.security.quotas import QuotaEntity, QuotaType, check_limit
+from rayqueue.common.security.scram import SALT_BYTES, ScramCredential, ScramMechanism
 from rayqueue.errors import ConfigError
-from rayqueue.protocol import security
-from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.security.acls import Acl, AclFilter, check_user_name
-from rayqueue.security.quotas import QuotaEntity, QuotaType, check_limit
-from rayqueue.security.scram import SALT_BYTES, ScramCredential, ScramMechanism
 
 
 def hash_password(password: str) -> list[ScramCredential]:

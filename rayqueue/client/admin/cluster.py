@@ -6,26 +6,26 @@ import dataclasses
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from rayqueue._excerpts import quoted
-from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore, check_results
 from rayqueue.client.admin.descriptions import ClusterDescription, PartitionReassignment
 from rayqueue.client.admin.group_findings import add_group_findings
 from rayqueue.client.arguments import PartitionLike, PartitionMap, limited_list, partition_key, topic_partitions
-from rayqueue.errors import ConfigError, InvalidReplicaAssignment, from_code
-from rayqueue.health.model import HealthModel
-from rayqueue.health.status import ClusterStatus
-from rayqueue.net.addresses import format_urls
-from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, Empty
-from rayqueue.protocol.controller import (
+from rayqueue.common.health.model import HealthModel
+from rayqueue.common.health.status import ClusterStatus
+from rayqueue.common.network.addresses import format_urls
+from rayqueue.common.protocol.api import MAX_CHANGED_PARTITIONS, Empty
+from rayqueue.common.protocol.controller import (
     ELECT_LEADERS,
     REASSIGN_PARTITIONS,
     ElectLeadersRequest,
     Reassignment,
     ReassignPartitionsRequest,
 )
-from rayqueue.protocol.health import DESCRIBE_HEALTH, REPORT_TIMEOUT_S
+from rayqueue.common.protocol.health import DESCRIBE_HEALTH, REPORT_TIMEOUT_S
+from rayqueue.common.text.excerpts import quoted
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.errors import ConfigError, InvalidReplicaAssignment, from_code
 from rayqueue.types import TopicPartition
 
 _KEEP_THROTTLE = -1

@@ -20,21 +20,13 @@ from rayqueue.client.arguments import check_text, topic_names
 from rayqueue.client.network.coordinators import coordinator_endpoint
 from rayqueue.client.network.metadata import ClusterMetadata, unknown_partition
 from rayqueue.client.network.scheduler import Operation
-from rayqueue.config.clients import AdminConfig
-from rayqueue.config.environment import with_environment
-from rayqueue.config.names import check_topic_name, is_topic_name
-from rayqueue.config.settings import merge
-from rayqueue.errors import (
-    ConfigError,
-    NotGroupCoordinator,
-    RayQueueError,
-    RemoteStorageError,
-    UnsupportedVersion,
-    from_code,
-)
-from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable
-from rayqueue.protocol.api import MAX_LONG_LIST, Api
-from rayqueue.protocol.controller import (
+from rayqueue.common.config.clients import AdminConfig
+from rayqueue.common.config.environment import with_environment
+from rayqueue.common.config.names import check_topic_name, is_topic_name
+from rayqueue.common.config.settings import merge
+from rayqueue.common.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable
+from rayqueue.common.protocol.api import MAX_LONG_LIST, Api
+from rayqueue.common.protocol.controller import (
     METADATA,
     BrokerInfo,
     ChangeResponse,
@@ -45,12 +37,20 @@ from rayqueue.protocol.controller import (
     TopicFilter,
     TopicInfo,
 )
-from rayqueue.protocol.groups import (
+from rayqueue.common.protocol.groups import (
     DESCRIBE_GROUP,
     FIND_GROUP_COORDINATOR,
     DescribeGroupRequest,
     DescribeGroupResponse,
     FindGroupCoordinatorRequest,
+)
+from rayqueue.errors import (
+    ConfigError,
+    NotGroupCoordinator,
+    RayQueueError,
+    RemoteStorageError,
+    UnsupportedVersion,
+    from_code,
 )
 
 log = logging.getLogger("rayqueue.client")

@@ -10,14 +10,13 @@ from typing import Any
 import msgspec
 import pyarrow as pa
 
-from rayqueue._internal.error_text import printable
 from rayqueue.client.admin.schema_changes import resolved_columns
 from rayqueue.client.conversion.schema_arguments import SchemaLike
 from rayqueue.client.kafka_names import methods_reject_kafka_names
-from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.net.addresses import format_address
-from rayqueue.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
-from rayqueue.protocol.groups import (
+from rayqueue.common.format.schema.column_types import ColumnType
+from rayqueue.common.network.addresses import format_address
+from rayqueue.common.protocol.controller import MetadataResponse, PartitionInfo, TopicInfo
+from rayqueue.common.protocol.groups import (
     NO_OFFSET,
     SHARE_GROUP,
     AssignedTopic,
@@ -26,12 +25,13 @@ from rayqueue.protocol.groups import (
     MemberDescription,
     assigned_partitions,
 )
-from rayqueue.protocol.offset_ranges import OffsetRanges, difference
-from rayqueue.protocol.replica import DiskUsage, LogDescription, OffsetResult, SkippedResult
-from rayqueue.protocol.share import FailingRecords, SharePartitionSummary
-from rayqueue.protocol.stage_progress import finished_ranges
-from rayqueue.protocol.stages import DescribedStage
-from rayqueue.security.quotas import QuotaEntity, QuotaType
+from rayqueue.common.protocol.offset_ranges import OffsetRanges, difference
+from rayqueue.common.protocol.replica import DiskUsage, LogDescription, OffsetResult, SkippedResult
+from rayqueue.common.protocol.share import FailingRecords, SharePartitionSummary
+from rayqueue.common.protocol.stage_progress import finished_ranges
+from rayqueue.common.protocol.stages import DescribedStage
+from rayqueue.common.security.quotas import QuotaEntity, QuotaType
+from rayqueue.common.util.error_text import printable
 from rayqueue.types import TopicPartition
 
 INTERNAL_PREFIX = "__"

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rayqueue._internal.commands import advised
 from rayqueue.client.admin import groups, stages
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.arguments import PartitionLike, topic_partitions
+from rayqueue.common.health.stages import command_argument
+from rayqueue.common.util.commands import advised
 from rayqueue.errors import InvalidGroup
-from rayqueue.health.stages import command_argument
 
 
 async def delete_group(core: AdminCore, group: str) -> None:

@@ -9,9 +9,6 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from rayqueue._internal.clock import wall_ms
-from rayqueue._internal.commands import advised
-from rayqueue._internal.error_text import printable
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset, GroupSummary
@@ -19,14 +16,17 @@ from rayqueue.client.admin.groups import describe_group, list_groups, share_prog
 from rayqueue.client.admin.leader_queries import DESCRIBE_TIMEOUT_S, count_skipped, describe_logs, find_timestamps
 from rayqueue.client.admin.stages import count_missed, has_stage, stage_from_group
 from rayqueue.client.admin.streams import StreamFailure
-from rayqueue.config.group import DEAD_LETTER_SETTING, DEFAULT_DELIVERY_LIMIT, DELIVERY_LIMIT_SETTING
-from rayqueue.config.names import GROUPS_TOPIC, RESEND_GROUP_PREFIX, SHARE_STATE_TOPIC, dead_letter_queue_name
+from rayqueue.common.config.group import DEAD_LETTER_SETTING, DEFAULT_DELIVERY_LIMIT, DELIVERY_LIMIT_SETTING
+from rayqueue.common.config.names import GROUPS_TOPIC, RESEND_GROUP_PREFIX, SHARE_STATE_TOPIC, dead_letter_queue_name
+from rayqueue.common.health.stages import AWAITS_TURN, INACTIVE_STATES, StageStatus, command_argument
+from rayqueue.common.health.status import MAX_LISTED, ClusterStatus, Finding
+from rayqueue.common.protocol.backlog import RoomWait
+from rayqueue.common.protocol.groups import SHARE_GROUP, STREAM_MARK, DescribeGroupResponse, pipeline_mark
+from rayqueue.common.protocol.stage_progress import StageProgress
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.error_text import printable
 from rayqueue.errors import AuthorizationError, GroupNotFound, RayQueueError
-from rayqueue.health.stages import AWAITS_TURN, INACTIVE_STATES, StageStatus, command_argument
-from rayqueue.health.status import MAX_LISTED, ClusterStatus, Finding
-from rayqueue.protocol.backlog import RoomWait
-from rayqueue.protocol.groups import SHARE_GROUP, STREAM_MARK, DescribeGroupResponse, pipeline_mark
-from rayqueue.protocol.stage_progress import StageProgress
 
 # Most problems of a stage have the name of its state. These are the others.
 # The stage is inactive, and its next records were deleted.

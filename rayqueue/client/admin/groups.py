@@ -4,16 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rayqueue._internal.clock import wall_ms
-from rayqueue._internal.commands import advised
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.descriptions import GroupDescription, GroupSummary
 from rayqueue.client.admin.leader_queries import count_skipped, describe_logs, find_timestamps
 from rayqueue.client.arguments import PartitionLike, topic_partitions
-from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.errors import ConfigError, GroupNotFound
-from rayqueue.protocol.groups import (
+from rayqueue.common.config.names import GROUPS_TOPIC
+from rayqueue.common.protocol.groups import (
     DELETE_GROUP,
     LIST_GROUPS,
     SHARE_GROUP,
@@ -23,13 +20,16 @@ from rayqueue.protocol.groups import (
     GroupPartition,
     ListGroupsRequest,
 )
-from rayqueue.protocol.share import (
+from rayqueue.common.protocol.share import (
     ALTER_SHARE_OFFSETS,
     DESCRIBE_SHARE_OFFSETS,
     AlterShareOffsetsRequest,
     SharePartitionSummary,
     ShareStateRequest,
 )
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.common.util.commands import advised
+from rayqueue.errors import ConfigError, GroupNotFound
 
 
 async def list_groups(core: AdminCore) -> list[GroupSummary]:

@@ -8,9 +8,8 @@ from typing import Any, NamedTuple
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import AdminCore, PartitionKey
 from rayqueue.client.network.metadata import PartitionQuery, SendQueries
-from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
-from rayqueue.protocol.controller import Endpoint, TopicInfo
-from rayqueue.protocol.replica import (
+from rayqueue.common.protocol.controller import Endpoint, TopicInfo
+from rayqueue.common.protocol.replica import (
     DESCRIBE_LOGS,
     FIND_TIMESTAMPS,
     DescribeLogsRequest,
@@ -20,6 +19,7 @@ from rayqueue.protocol.replica import (
     SkippedResult,
     TimestampQuery,
 )
+from rayqueue.errors import NotLeaderOrFollower, RayQueueError, UnknownTopicOrPartition
 
 # The time after which a description reports a leader as unavailable.
 DESCRIBE_TIMEOUT_S = 3.0

@@ -6,14 +6,27 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime
 from typing import Any
 
-from rayqueue._excerpts import quoted
 from rayqueue.client.admin.core import AdminCore, PartitionKey
 from rayqueue.client.admin.descriptions import OffsetReset
 from rayqueue.client.admin.groups import group_state
 from rayqueue.client.admin.leader_queries import list_offsets
 from rayqueue.client.admin.stages import metadata_after_reset
 from rayqueue.client.arguments import PartitionMap, as_int64, limited_list, partition_key, timestamp_ms, topic_names
-from rayqueue.config.clients import canonical_position
+from rayqueue.common.config.clients import canonical_position
+from rayqueue.common.protocol.api import MAX_CHANGED_PARTITIONS
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.protocol.groups import (
+    OFFSET_COMMIT,
+    SHARE_GROUP,
+    CommittedOffset,
+    DescribeGroupResponse,
+    GroupPartition,
+    OffsetCommitRequest,
+)
+from rayqueue.common.protocol.offset_ranges import OffsetRanges
+from rayqueue.common.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.common.protocol.share import ALTER_SHARE_OFFSETS, AlterShareOffsetsRequest, StartOffset
+from rayqueue.common.text.excerpts import quoted
 from rayqueue.errors import (
     ConfigError,
     GroupNotEmpty,
@@ -22,19 +35,6 @@ from rayqueue.errors import (
     OffsetOutOfRange,
     check_code,
 )
-from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.groups import (
-    OFFSET_COMMIT,
-    SHARE_GROUP,
-    CommittedOffset,
-    DescribeGroupResponse,
-    GroupPartition,
-    OffsetCommitRequest,
-)
-from rayqueue.protocol.offset_ranges import OffsetRanges
-from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
-from rayqueue.protocol.share import ALTER_SHARE_OFFSETS, AlterShareOffsetsRequest, StartOffset
 
 
 async def reset_group_offsets(

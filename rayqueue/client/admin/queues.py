@@ -12,8 +12,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rayqueue._excerpts import quoted
-from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.core import AdminCore, check_results
 from rayqueue.client.admin.descriptions import (
     GroupOffset,
@@ -31,10 +29,24 @@ from rayqueue.client.admin.leader_queries import count_skipped, describe_logs, f
 from rayqueue.client.admin.settings import describe_group_config
 from rayqueue.client.admin.stages import describe_stage, entry_of, list_stages, stage_of
 from rayqueue.client.arguments import duration_ms, topic_names
-from rayqueue.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT, NO_LIMIT, SOURCES_SETTING, GroupConfig
-from rayqueue.config.names import RESEND_GROUP_PREFIX, check_topic_name, dead_letter_queue_name
-from rayqueue.config.settings import INT32_MAX
-from rayqueue.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
+from rayqueue.common.config.group import MAX_DELAY_MS, MAX_DELIVERY_COUNT, NO_LIMIT, SOURCES_SETTING, GroupConfig
+from rayqueue.common.config.names import RESEND_GROUP_PREFIX, check_topic_name, dead_letter_queue_name
+from rayqueue.common.config.settings import INT32_MAX
+from rayqueue.common.config.topic import DEFAULT_ITEM_FORMAT, QUEUE_FORMAT, TopicConfig
+from rayqueue.common.format.json.json_columns import bytes_to_json
+from rayqueue.common.health.stages import StageStatus, find_stage
+from rayqueue.common.protocol.controller import (
+    DELETE_TOPICS,
+    OPEN_QUEUE,
+    DeleteTopicsRequest,
+    OpenQueueRequest,
+    TopicInfo,
+)
+from rayqueue.common.protocol.groups import CommittedOffset
+from rayqueue.common.protocol.share import SharePartitionSummary
+from rayqueue.common.protocol.stages import LetterAccount, RetiredLetters
+from rayqueue.common.text.excerpts import quoted
+from rayqueue.common.util.clock import wall_ms
 from rayqueue.errors import (
     ConfigError,
     GroupAuthorizationFailed,
@@ -43,12 +55,6 @@ from rayqueue.errors import (
     TopicAlreadyExists,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.json.json_columns import bytes_to_json
-from rayqueue.health.stages import StageStatus, find_stage
-from rayqueue.protocol.controller import DELETE_TOPICS, OPEN_QUEUE, DeleteTopicsRequest, OpenQueueRequest, TopicInfo
-from rayqueue.protocol.groups import CommittedOffset
-from rayqueue.protocol.share import SharePartitionSummary
-from rayqueue.protocol.stages import LetterAccount, RetiredLetters
 from rayqueue.types import Duration
 
 # The stored progress of share groups by group id. A group is missing if its share coordinator did not respond.

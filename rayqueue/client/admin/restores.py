@@ -11,11 +11,10 @@ from typing import Any
 
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.arguments import check_text, positive_int, to_seconds
-from rayqueue.errors import BrokerNotAvailable, ConfigError, NotLeaderOrFollower
-from rayqueue.health.backup import BackupStatus, describe_backup
-from rayqueue.protocol.backup import CREATE_BACKUP, CreateBackupRequest
-from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.tiering import (
+from rayqueue.common.health.backup import BackupStatus, describe_backup
+from rayqueue.common.protocol.backup import CREATE_BACKUP, CreateBackupRequest
+from rayqueue.common.protocol.controller import Endpoint
+from rayqueue.common.protocol.tiering import (
     LIST_REMOTE_FILES,
     LIST_STORED_TOPICS,
     REBUILD_MANIFESTS,
@@ -27,6 +26,7 @@ from rayqueue.protocol.tiering import (
     StoredTopicInfo,
     read_only_error,
 )
+from rayqueue.errors import BrokerNotAvailable, ConfigError, NotLeaderOrFollower
 from rayqueue.types import Duration
 
 log = logging.getLogger("rayqueue.client")

@@ -7,8 +7,8 @@ from typing import Any
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.stages import STAGE_POLL_INTERVAL_S, change_control, describe_stage, entry_of, stage_of
 from rayqueue.client.arguments import timeout_seconds
+from rayqueue.common.health.stages import StageStatus
 from rayqueue.errors import ConfigError, RequestTimeout, StageFailed, StageNotFound
-from rayqueue.health.stages import StageStatus
 
 ROLLBACK_TIMEOUT_S = 600.0
 

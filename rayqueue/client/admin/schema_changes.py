@@ -10,18 +10,14 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from rayqueue._excerpts import quoted
-from rayqueue._internal.clock import wall_ms
-from rayqueue._internal.error_text import closest_name
 from rayqueue.client.admin.core import CHANGE_TIMEOUT_MS, AdminCore, check_results
 from rayqueue.client.arguments import limited_list
 from rayqueue.client.conversion.decoding import resolve
 from rayqueue.client.conversion.schema_arguments import arrow_field, arrow_schema
-from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch, UnknownSchemaVersion
-from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.format.schema.fields import FieldTree, SchemaField, check_widening, child_fields, incompatible
-from rayqueue.format.schema.log_schema import MetadataColumns, evolve, field_tree
-from rayqueue.format.schema.schema_changes import (
+from rayqueue.common.format.schema.column_types import ColumnType
+from rayqueue.common.format.schema.fields import FieldTree, SchemaField, check_widening, child_fields, incompatible
+from rayqueue.common.format.schema.log_schema import MetadataColumns, evolve, field_tree
+from rayqueue.common.format.schema.schema_changes import (
     MAX_FIELD_IDS,
     AddField,
     DropField,
@@ -33,8 +29,12 @@ from rayqueue.format.schema.schema_changes import (
     SchemaUpdate,
     WidenField,
 )
-from rayqueue.format.schema.schemas import has_inferred_types, leaf_types, opaque_columns, serialize_schema
-from rayqueue.protocol.controller import ALTER_SCHEMA, AlterSchemaRequest, TopicInfo
+from rayqueue.common.format.schema.schemas import has_inferred_types, leaf_types, opaque_columns, serialize_schema
+from rayqueue.common.protocol.controller import ALTER_SCHEMA, AlterSchemaRequest, TopicInfo
+from rayqueue.common.text.excerpts import quoted
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.common.util.error_text import closest_name
+from rayqueue.errors import ConfigError, IncompatibleSchema, SchemaMismatch, UnknownSchemaVersion
 
 # A field's name, or the names from the column down to a nested field, either joined by dots or as a tuple.
 FieldPath = str | tuple[str, ...]

@@ -6,21 +6,19 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.core import CHANGE_TIMEOUT_MS, AdminCore, check_results
 from rayqueue.client.admin.descriptions import PartitionDescription, TopicDescription
 from rayqueue.client.admin.leader_queries import list_offsets
 from rayqueue.client.admin.topics import check_column, describe_with_logs
 from rayqueue.client.arguments import check_text
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.group import GroupConfig
-from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.config.protections import deleting_changes, is_lower_limit
-from rayqueue.config.settings import Scope, Setting, to_text
-from rayqueue.config.topic import LOCAL_RETENTION_MS, WAIT_FOR_STAGES, WEEK_MS, TopicConfig
-from rayqueue.errors import ConfigError
-from rayqueue.format.schema.log_schema import field_tree
-from rayqueue.protocol.controller import (
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.group import GroupConfig
+from rayqueue.common.config.names import GROUPS_TOPIC
+from rayqueue.common.config.protections import deleting_changes, is_lower_limit
+from rayqueue.common.config.settings import Scope, Setting, to_text
+from rayqueue.common.config.topic import LOCAL_RETENTION_MS, WAIT_FOR_STAGES, WEEK_MS, TopicConfig
+from rayqueue.common.format.schema.log_schema import field_tree
+from rayqueue.common.protocol.controller import (
     ALTER_CLUSTER_CONFIG,
     ALTER_CONFIG,
     ALTER_GROUP_CONFIG,
@@ -35,6 +33,8 @@ from rayqueue.protocol.controller import (
     TokenSource,
     TopicInfo,
 )
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.errors import ConfigError
 
 _OFFSETS_RETENTION = "offsets.retention.minutes"
 # The setting whose built-in default depends on the replication factor.

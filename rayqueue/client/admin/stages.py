@@ -20,23 +20,14 @@ from rayqueue.client.admin.descriptions import GroupDescription, GroupOffset
 from rayqueue.client.admin.groups import delete_group, describe_group, list_groups
 from rayqueue.client.admin.topics import delete_topic
 from rayqueue.client.arguments import check_text, duration_ms, worker_limits
-from rayqueue.config.settings import INT32_MAX
-from rayqueue.errors import (
-    ConfigError,
-    GroupAuthorizationFailed,
-    GroupNotEmpty,
-    GroupNotFound,
-    RequestTimeout,
-    StageNotFound,
-    UnknownTopicOrPartition,
-)
-from rayqueue.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus, find_stage
-from rayqueue.protocol.backlog import RoomWait
-from rayqueue.protocol.groups import SHARE_GROUP, DescribeGroupResponse, pipeline_mark
-from rayqueue.protocol.ledger import LEDGER_SUFFIX
-from rayqueue.protocol.offset_ranges import OffsetRanges, count_offsets, difference
-from rayqueue.protocol.stage_progress import StageProgress, finished_ranges
-from rayqueue.protocol.stages import (
+from rayqueue.common.config.settings import INT32_MAX
+from rayqueue.common.health.stages import INACTIVE_STATES, PAUSED_STATES, StageState, StageStatus, find_stage
+from rayqueue.common.protocol.backlog import RoomWait
+from rayqueue.common.protocol.groups import SHARE_GROUP, DescribeGroupResponse, pipeline_mark
+from rayqueue.common.protocol.ledger import LEDGER_SUFFIX
+from rayqueue.common.protocol.offset_ranges import OffsetRanges, count_offsets, difference
+from rayqueue.common.protocol.stage_progress import StageProgress, finished_ranges
+from rayqueue.common.protocol.stages import (
     FINAL_STATES,
     SUPERVISOR_TIMEOUT_MS,
     UPDATE_STAGE,
@@ -45,6 +36,15 @@ from rayqueue.protocol.stages import (
     DescribedStage,
     UpdateStageRequest,
     UpdateStageResponse,
+)
+from rayqueue.errors import (
+    ConfigError,
+    GroupAuthorizationFailed,
+    GroupNotEmpty,
+    GroupNotFound,
+    RequestTimeout,
+    StageNotFound,
+    UnknownTopicOrPartition,
 )
 
 # The time that the workers have by default to finish their batches when a stage is stopped or replaced.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import msgspec
 
-from rayqueue.protocol.client_json import decode_client_json
-from rayqueue.protocol.groups import STREAM_MARK, pipeline_mark
+from rayqueue.common.protocol.client_json import decode_client_json
+from rayqueue.common.protocol.groups import STREAM_MARK, pipeline_mark
 
 
 class StreamFailure(msgspec.Struct, tag_field="type", tag="rayqueue.stream"):

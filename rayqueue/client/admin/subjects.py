@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from rayqueue._excerpts import quoted
-from rayqueue._internal.dependencies import RECORD_DECODERS, Dependency
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.arguments import as_int64, check_text
+from rayqueue.common.protocol import registry
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.schemas.schemas import ResolvedSchema
+from rayqueue.common.schemas.subjects import resolve
+from rayqueue.common.text.excerpts import quoted
+from rayqueue.common.util.dependencies import RECORD_DECODERS, Dependency
 from rayqueue.errors import ConfigError, SubjectVersionNotFound
-from rayqueue.protocol import registry
-from rayqueue.protocol.api import Empty
-from rayqueue.schema_registry.schemas import ResolvedSchema
-from rayqueue.schema_registry.subjects import resolve
 
 
 @dataclass(frozen=True)

@@ -14,8 +14,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue._excerpts import quoted
-from rayqueue._internal.error_text import closest_name
 from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.core import CHANGE_TIMEOUT_MS, AdminCore, PartitionKey, check_results
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, NewTopic, TopicDescription
@@ -32,25 +30,14 @@ from rayqueue.client.arguments import (
     topic_partitions,
 )
 from rayqueue.client.network.metadata import PartitionQuery
-from rayqueue.config.names import check_topic_name
-from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import (
-    ConfigError,
-    InvalidPartitions,
-    InvalidReplicationFactor,
-    InvalidTopic,
-    OffsetOutOfRange,
-    RayQueueError,
-    SchemaMismatch,
-    TopicAlreadyExists,
-    UnknownTopicOrPartition,
-)
-from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.format.schema.log_schema import LogSchema, field_tree
-from rayqueue.format.schema.schema_changes import MAX_SCHEMA_BYTES
-from rayqueue.format.schema.schemas import deserialize_schema, has_inferred_types, serialize_schema
-from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST
-from rayqueue.protocol.controller import (
+from rayqueue.common.config.names import check_topic_name
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.schema.column_types import ColumnType
+from rayqueue.common.format.schema.log_schema import LogSchema, field_tree
+from rayqueue.common.format.schema.schema_changes import MAX_SCHEMA_BYTES
+from rayqueue.common.format.schema.schemas import deserialize_schema, has_inferred_types, serialize_schema
+from rayqueue.common.protocol.api import MAX_CHANGED_PARTITIONS, MAX_SHORT_LIST
+from rayqueue.common.protocol.controller import (
     CREATE_PARTITIONS,
     CREATE_TOPICS,
     DELETE_TOPICS,
@@ -61,12 +48,25 @@ from rayqueue.protocol.controller import (
     TopicInfo,
     TopicSpec,
 )
-from rayqueue.protocol.replica import (
+from rayqueue.common.protocol.replica import (
     DELETE_RECORDS,
     LATEST_TIMESTAMP,
     DeleteRecordsQuery,
     DeleteRecordsRequest,
     OffsetResult,
+)
+from rayqueue.common.text.excerpts import quoted
+from rayqueue.common.util.error_text import closest_name
+from rayqueue.errors import (
+    ConfigError,
+    InvalidPartitions,
+    InvalidReplicationFactor,
+    InvalidTopic,
+    OffsetOutOfRange,
+    RayQueueError,
+    SchemaMismatch,
+    TopicAlreadyExists,
+    UnknownTopicOrPartition,
 )
 from rayqueue.types import OFFSET_END, TopicPartition
 

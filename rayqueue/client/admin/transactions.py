@@ -7,11 +7,17 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from rayqueue._internal.clock import wall_ms
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.arguments import PartitionLike, check_text, partition_key
 from rayqueue.client.network.coordinators import coordinator_endpoint
-from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, TRANSACTION_STATE_TOPIC
+from rayqueue.common.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, TRANSACTION_STATE_TOPIC
+from rayqueue.common.health.leaders import from_current_leaders
+from rayqueue.common.health.transactions import blocked_by
+from rayqueue.common.protocol import transactions as rpc
+from rayqueue.common.protocol.api import Api, Empty
+from rayqueue.common.protocol.controller import Endpoint, TopicInfo
+from rayqueue.common.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest, GroupPartition
+from rayqueue.common.util.clock import wall_ms
 from rayqueue.errors import (
     ConcurrentTransactions,
     ConfigError,
@@ -20,12 +26,6 @@ from rayqueue.errors import (
     RayQueueError,
     TransactionalIdNotFound,
 )
-from rayqueue.health.leaders import from_current_leaders
-from rayqueue.health.transactions import blocked_by
-from rayqueue.protocol import transactions as rpc
-from rayqueue.protocol.api import Api, Empty
-from rayqueue.protocol.controller import Endpoint, TopicInfo
-from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest, GroupPartition
 from rayqueue.types import TopicPartition
 
 HANGING = "Hanging"

@@ -42,9 +42,8 @@ from rayqueue.client.metrics import CommitCounters
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, ScheduledTask
-from rayqueue.config.clients import ConsumerConfig
-from rayqueue.errors import ConfigError, PartitionNotOwned, RayQueueError, RequestTimeout, from_code
-from rayqueue.protocol.groups import (
+from rayqueue.common.config.clients import ConsumerConfig
+from rayqueue.common.protocol.groups import (
     OFFSET_COMMIT,
     OFFSET_FETCH,
     CommittedOffset,
@@ -52,6 +51,7 @@ from rayqueue.protocol.groups import (
     OffsetCommitRequest,
     OffsetFetchRequest,
 )
+from rayqueue.errors import ConfigError, PartitionNotOwned, RayQueueError, RequestTimeout, from_code
 from rayqueue.types import TopicPartition
 
 log = logging.getLogger("rayqueue.consumer")

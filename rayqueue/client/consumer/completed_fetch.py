@@ -18,13 +18,11 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.dependencies import PANDAS
 from rayqueue.client.consumer.deserializers import Deserializers
 from rayqueue.client.consumer.message import SLICE_ROWS, LazyMessage, Message, NestedMessage
 from rayqueue.client.conversion.decoding import DictConverter, to_python
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS, PartitionRows, TopicLayout
-from rayqueue.errors import CorruptRecord, SerializationError
-from rayqueue.format.batch_header import (
+from rayqueue.common.format.batch_header import (
     CONTROL_BATCH,
     DEAD_LETTER_BATCH,
     ENTRY_SIZE,
@@ -36,14 +34,16 @@ from rayqueue.format.batch_header import (
     entry_at,
     find_entry,
 )
-from rayqueue.format.log.batches import ENTRY, check_crc, place_entries, unpack_entries
-from rayqueue.format.log.projection import projection
-from rayqueue.format.log.pruning import ALL_COLUMNS
-from rayqueue.format.log.runs import RunDecoder, row_offsets
-from rayqueue.format.log.transactions import AbortedTransactions
-from rayqueue.format.schema.column_types import ColumnType, validity
-from rayqueue.format.schema.log_schema import key_bytes
-from rayqueue.net.framing import Buffer
+from rayqueue.common.format.log.batches import ENTRY, check_crc, place_entries, unpack_entries
+from rayqueue.common.format.log.projection import projection
+from rayqueue.common.format.log.pruning import ALL_COLUMNS
+from rayqueue.common.format.log.runs import RunDecoder, row_offsets
+from rayqueue.common.format.log.transactions import AbortedTransactions
+from rayqueue.common.format.schema.column_types import ColumnType, validity
+from rayqueue.common.format.schema.log_schema import key_bytes
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.util.dependencies import PANDAS
+from rayqueue.errors import CorruptRecord, SerializationError
 from rayqueue.types import TIMESTAMP_CREATE_TIME, TIMESTAMP_LOG_APPEND_TIME
 
 # `verify_ahead` leaves smaller batches to the decoder, because their checksums do not release the GIL.

@@ -26,8 +26,6 @@ from typing import Any, Literal
 
 import pyarrow as pa
 
-from rayqueue._excerpts import quoted
-from rayqueue._internal.error_text import summary
 from rayqueue.client.arguments import (
     PartitionMap,
     as_int64,
@@ -62,7 +60,12 @@ from rayqueue.client.metrics import Metrics, latency_metrics
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.metadata import SLOW_RESPONSE_S, ClusterMetadata, PartitionQuery, unknown_partition
 from rayqueue.client.network.scheduler import Future, Operation
-from rayqueue.config.clients import ConsumerConfig, canonical_position
+from rayqueue.common.config.clients import ConsumerConfig, canonical_position
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.protocol.groups import CommittedOffset, GroupPartition
+from rayqueue.common.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
+from rayqueue.common.text.excerpts import quoted
+from rayqueue.common.util.error_text import summary
 from rayqueue.errors import (
     ClientClosed,
     ConfigError,
@@ -71,9 +74,6 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     Wakeup,
 )
-from rayqueue.protocol.controller import TopicInfo
-from rayqueue.protocol.groups import CommittedOffset, GroupPartition
-from rayqueue.protocol.replica import EARLIEST_TIMESTAMP, LATEST_TIMESTAMP
 from rayqueue.types import OFFSET_END, ConsumerGroupMetadata, OffsetAndTimestamp, TopicPartition, Watermarks
 
 log = logging.getLogger("rayqueue.consumer")

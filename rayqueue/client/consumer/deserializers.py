@@ -13,7 +13,7 @@ import msgspec
 from rayqueue.client.conversion.event_classes import instance_builder
 from rayqueue.client.conversion.serialization import decode_numpy
 from rayqueue.client.conversion.tables import TopicLayout
-from rayqueue.config.clients import DeserializingConfig
+from rayqueue.common.config.clients import DeserializingConfig
 from rayqueue.errors import ConfigError, SerializationError
 
 log = logging.getLogger("rayqueue.consumer")

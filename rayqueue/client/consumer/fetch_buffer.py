@@ -12,10 +12,10 @@ from collections.abc import Callable, Sequence
 
 from rayqueue.client.consumer.completed_fetch import CompletedFetch, DecodedBatches
 from rayqueue.client.conversion.tables import PartitionRows
+from rayqueue.common.format.batch_header import ENTRY_SIZE
+from rayqueue.common.format.log.mapped import MappedLog
+from rayqueue.common.format.log.transactions import AbortedTransaction, AbortedTransactions
 from rayqueue.errors import OffsetOutOfRange
-from rayqueue.format.batch_header import ENTRY_SIZE
-from rayqueue.format.log.mapped import MappedLog
-from rayqueue.format.log.transactions import AbortedTransaction, AbortedTransactions
 
 # Small fetches are joined up to this size, so that the decoder can join their batches.
 MAX_JOINED_BYTES = 1 << 20

@@ -42,7 +42,7 @@ from rayqueue.client.conversion.batch_slices import (
 from rayqueue.client.conversion.tables import PartitionRows, TableBuilder, TopicLayout
 from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.scheduler import TaskScheduler
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.common.config.clients import ConsumerConfig
 from rayqueue.errors import ConfigError, CorruptRecord, SchemaMismatch, UndecodableValue, UnselectedTombstone
 
 if TYPE_CHECKING:

@@ -30,13 +30,12 @@ from typing import NamedTuple
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
 from rayqueue.client.network.client import Channel, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.config.clients import ConsumerConfig
-from rayqueue.errors import BrokerNotAvailable, ProtocolError, RayQueueError
-from rayqueue.net.addresses import is_local_directory, may_be_local_host
-from rayqueue.net.framing import Buffer, negotiate_version
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
-from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.replica import (
+from rayqueue.common.config.clients import ConsumerConfig
+from rayqueue.common.network.addresses import is_local_directory, may_be_local_host
+from rayqueue.common.network.framing import Buffer, negotiate_version
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.common.protocol.controller import Endpoint
+from rayqueue.common.protocol.replica import (
     FETCH,
     LOCATE_DATA,
     PING,
@@ -46,6 +45,7 @@ from rayqueue.protocol.replica import (
     FetchResponse,
     MappedReads,
 )
+from rayqueue.errors import BrokerNotAvailable, ProtocolError, RayQueueError
 
 # An idle session refreshes the metadata after 1, 2, 4, ... checks, and at least this often.
 MAX_IDLE_CHECKS = 32

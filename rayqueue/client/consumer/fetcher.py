@@ -47,7 +47,25 @@ from rayqueue.client.decoding import SchemasNeeded
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import ScheduledTask
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.common.config.clients import ConsumerConfig
+from rayqueue.common.format.ipc import CRC_RELEASES_GIL
+from rayqueue.common.format.log.pruning import ALL_COLUMNS, column_mask, mask_includes
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.protocol.api import MAX_SHORT_LIST
+from rayqueue.common.protocol.controller import Endpoint, PartitionInfo, TopicInfo
+from rayqueue.common.protocol.replica import (
+    EARLIEST_TIMESTAMP,
+    LATEST_TIMESTAMP,
+    LIST_OFFSETS,
+    VERIFY_BATCH,
+    FetchPart,
+    FetchPartition,
+    ListOffsetsRequest,
+    OffsetQuery,
+    OffsetResult,
+    VerifyBatchRequest,
+    parse_next_intact_offset,
+)
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
@@ -61,24 +79,6 @@ from rayqueue.errors import (
     StorageError,
     UnknownTopicOrPartition,
     from_code,
-)
-from rayqueue.format.ipc import CRC_RELEASES_GIL
-from rayqueue.format.log.pruning import ALL_COLUMNS, column_mask, mask_includes
-from rayqueue.net.framing import Buffer
-from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.protocol.controller import Endpoint, PartitionInfo, TopicInfo
-from rayqueue.protocol.replica import (
-    EARLIEST_TIMESTAMP,
-    LATEST_TIMESTAMP,
-    LIST_OFFSETS,
-    VERIFY_BATCH,
-    FetchPart,
-    FetchPartition,
-    ListOffsetsRequest,
-    OffsetQuery,
-    OffsetResult,
-    VerifyBatchRequest,
-    parse_next_intact_offset,
 )
 
 if TYPE_CHECKING:

@@ -21,9 +21,9 @@ from rayqueue.client.consumer.subscription_state import (
     partition_names,
 )
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.common.config.clients import ConsumerConfig
+from rayqueue.common.protocol.replica import LATEST_TIMESTAMP
 from rayqueue.errors import RayQueueError, UnknownTopicOrPartition
-from rayqueue.protocol.replica import LATEST_TIMESTAMP
 
 log = logging.getLogger("rayqueue.consumer")
 

@@ -51,7 +51,6 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from functools import partial
 from typing import Any
 
-from rayqueue._internal.validation import validate
 from rayqueue.client.consumer.hand_over import PartitionReader
 from rayqueue.client.consumer.interactive import InteractiveSession
 from rayqueue.client.consumer.progress import MemberProgress
@@ -60,7 +59,28 @@ from rayqueue.client.network.coordinators import ATTEMPT_TIMEOUT_S, CoordinatorC
 from rayqueue.client.network.discovery import current_ray_process
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, ScheduledTask, Timer
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.common.config.clients import ConsumerConfig
+from rayqueue.common.network.addresses import may_be_local_host
+from rayqueue.common.protocol.api import MAX_NAME_CHARACTERS
+from rayqueue.common.protocol.groups import (
+    DESCRIBE_GROUP,
+    GROUP_HEARTBEAT,
+    JOIN_EPOCH,
+    LEAVE_EPOCH,
+    LEAVE_STATIC_EPOCH,
+    DescribeGroupRequest,
+    DescribeGroupResponse,
+    GroupCoordinatorAddress,
+    GroupHeartbeatRequest,
+    GroupHeartbeatResponse,
+    GroupPartition,
+    InitialTopic,
+    MemberDescription,
+    SubscribedExpression,
+    assigned_partitions,
+    new_member_id,
+)
+from rayqueue.common.util.validation import validate
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
@@ -78,26 +98,6 @@ from rayqueue.errors import (
     UnknownMember,
     UnsupportedAssignor,
     from_code,
-)
-from rayqueue.net.addresses import may_be_local_host
-from rayqueue.protocol.api import MAX_NAME_CHARACTERS
-from rayqueue.protocol.groups import (
-    DESCRIBE_GROUP,
-    GROUP_HEARTBEAT,
-    JOIN_EPOCH,
-    LEAVE_EPOCH,
-    LEAVE_STATIC_EPOCH,
-    DescribeGroupRequest,
-    DescribeGroupResponse,
-    GroupCoordinatorAddress,
-    GroupHeartbeatRequest,
-    GroupHeartbeatResponse,
-    GroupPartition,
-    InitialTopic,
-    MemberDescription,
-    SubscribedExpression,
-    assigned_partitions,
-    new_member_id,
 )
 
 log = logging.getLogger("rayqueue.consumer")

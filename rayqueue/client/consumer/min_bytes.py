@@ -8,7 +8,7 @@ from collections.abc import Callable
 from rayqueue.client.consumer.fetcher import Fetcher
 from rayqueue.client.consumer.subscription_state import TopicPartitionState
 from rayqueue.client.network.scheduler import TaskScheduler, Timer
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.common.config.clients import ConsumerConfig
 
 
 class MinBytesGate:

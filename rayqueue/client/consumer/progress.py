@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Hashable
 
-from rayqueue.config.clients import ConsumerConfig
+from rayqueue.common.config.clients import ConsumerConfig
 
 
 class MemberProgress:

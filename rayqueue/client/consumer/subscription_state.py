@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 from rayqueue.client.consumer.fetch_buffer import FetchBuffer
 from rayqueue.client.consumer.message import Message
 from rayqueue.client.conversion.tables import TopicLayout
-from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.protocol.controller import Endpoint, TopicInfo
+from rayqueue.common.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
-from rayqueue.protocol.controller import Endpoint, TopicInfo
-from rayqueue.protocol.groups import CommittedOffset, GroupPartition
 from rayqueue.types import TopicPartition
 
 # The reset strategy of a partition that starts at the group's committed offset.

@@ -23,12 +23,10 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue._internal.dependencies import PANDAS
 from rayqueue.client.conversion.decoding import column_to_storage, stack_tensors, to_declared, to_objects
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS
 from rayqueue.client.conversion.tensors import exact_integer_limit
-from rayqueue.errors import ConfigError, SchemaMismatch, SerializationError
-from rayqueue.format.schema.column_types import (
+from rayqueue.common.format.schema.column_types import (
     ColumnType,
     flatten,
     is_list,
@@ -37,6 +35,8 @@ from rayqueue.format.schema.column_types import (
     validity,
     value_offsets,
 )
+from rayqueue.common.util.dependencies import PANDAS
+from rayqueue.errors import ConfigError, SchemaMismatch, SerializationError
 
 BatchFormat = Literal["pyarrow", "pandas", "numpy", "default"] | None
 ReaderBatchFormat = BatchFormat | Literal["torch"]

@@ -32,9 +32,9 @@ from rayqueue.client.conversion.batch_formats import (
 )
 from rayqueue.client.conversion.decoding import column_to_storage, to_declared
 from rayqueue.client.conversion.tables import ADDED_KEY, LEADING_COLUMNS, allowing_nulls
+from rayqueue.common.format.schema.column_types import ColumnType, validity
+from rayqueue.common.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
 from rayqueue.errors import ConfigError
-from rayqueue.format.schema.column_types import ColumnType, validity
-from rayqueue.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
 
 # The limits for a table that has several batches. Arrow's objects for one batch take kilobytes.
 MAX_TABLE_BYTES = 1 << 20

@@ -26,8 +26,8 @@ from rayqueue.client.conversion.tensors import (
     split_lists,
     split_tensors,
 )
-from rayqueue.format.json.json_columns import is_json
-from rayqueue.format.schema.column_types import (
+from rayqueue.common.format.json.json_columns import is_json
+from rayqueue.common.format.schema.column_types import (
     UUID,
     ColumnType,
     fixed_width_values,
@@ -39,9 +39,9 @@ from rayqueue.format.schema.column_types import (
     validity,
     with_children,
 )
-from rayqueue.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
-from rayqueue.format.schema.schemas import leaf_types, nulls
-from rayqueue.format.schema.unix_times import has_wrong_unit
+from rayqueue.common.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
+from rayqueue.common.format.schema.schemas import leaf_types, nulls
+from rayqueue.common.format.schema.unix_times import has_wrong_unit
 
 _PANDAS_PERIOD = "pandas.period"
 _NUMPY_NAT = -(2**63)

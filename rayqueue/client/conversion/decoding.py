@@ -7,8 +7,8 @@ code of an extension type or to `pickle`.
 from __future__ import annotations
 
 import importlib
+import io
 import logging
-import pickle
 import pickletools
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,13 +21,14 @@ import numpy.typing as npt
 import pyarrow as pa
 from msgspec.structs import replace
 
-from rayqueue.format import codec
-from rayqueue.format.batch_header import HAS_HEADERS, HAS_KEYS
-from rayqueue.format.codec.layouts import describe_message
-from rayqueue.format.codec.types import FieldKind, FieldLayout, OpenRows, RowLayout, RowReader, RunReader
-from rayqueue.format.ipc import split_message
-from rayqueue.format.log.batches import encode_batch
-from rayqueue.format.schema.column_types import (
+from rayqueue.client.stored_paths import StoredUnpickler
+from rayqueue.common.format import codec
+from rayqueue.common.format.batch_header import HAS_HEADERS, HAS_KEYS
+from rayqueue.common.format.codec.layouts import describe_message
+from rayqueue.common.format.codec.types import FieldKind, FieldLayout, OpenRows, RowLayout, RowReader, RunReader
+from rayqueue.common.format.ipc import split_message
+from rayqueue.common.format.log.batches import encode_batch
+from rayqueue.common.format.schema.column_types import (
     ColumnType,
     Tensor,
     children_of,
@@ -37,8 +38,8 @@ from rayqueue.format.schema.column_types import (
     validity,
     with_children,
 )
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.schemas import leaf_types
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.format.schema.schemas import leaf_types
 
 log = logging.getLogger("rayqueue.consumer")
 
@@ -339,7 +340,7 @@ def _check_nanoseconds(stored: pa.Array) -> None:
 
 def _unpickle(data: bytes) -> Any:
     try:
-        return pickle.loads(data)
+        return StoredUnpickler(io.BytesIO(data)).load()
     except Exception as error:  # A pickle can raise anything.
         raise ValueError(f"unpickling raised {error!r}") from error
 

@@ -14,10 +14,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.error_text import first_line
 from rayqueue.client.conversion.exports import export_column
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.rejections import UnfitValue
+from rayqueue.common.util.error_text import first_line
 from rayqueue.errors import SchemaMismatch
 
 _SEQUENCES = (list, tuple, range, array.array)

@@ -23,7 +23,8 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.class_fields import (
+from rayqueue.common.format.schema.column_types import MAX_DEPTH, ColumnType
+from rayqueue.common.util.class_fields import (
     CLASS_KINDS,
     LIST_CLASSES,
     Hint,
@@ -33,9 +34,8 @@ from rayqueue._internal.class_fields import (
     is_root_model,
     read_hint,
 )
-from rayqueue._internal.pydantic_values import is_json_field
+from rayqueue.common.util.pydantic_values import is_json_field
 from rayqueue.errors import ConfigError
-from rayqueue.format.schema.column_types import MAX_DEPTH, ColumnType
 
 type _Step = Callable[[Any], Any]
 

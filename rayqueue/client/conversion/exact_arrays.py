@@ -18,10 +18,10 @@ from rayqueue.client.conversion.large_inputs import estimate_size
 from rayqueue.client.conversion.python_values import exact_array
 from rayqueue.client.conversion.rejections import CONVERSION_ERRORS
 from rayqueue.client.conversion.tensors import items_from_numpy, uniform_lists
-from rayqueue.format.schema.column_types import ColumnType, is_list, numpy_dtype
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.row_sizes import null_size
-from rayqueue.format.schema.schemas import nulls
+from rayqueue.common.format.schema.column_types import ColumnType, is_list, numpy_dtype
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.format.schema.row_sizes import null_size
+from rayqueue.common.format.schema.schemas import nulls
 
 # A conversion is repeated if the dict is declined later. Above these sizes, that would cost more than a table does.
 _MAX_OBJECT_ROWS = 512

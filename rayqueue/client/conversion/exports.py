@@ -13,7 +13,7 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue._internal.error_text import summary
+from rayqueue.common.util.error_text import summary
 from rayqueue.errors import RayQueueError, SchemaMismatch
 
 # Polars exports the addresses of Python objects in this type, and uses it for nothing else.

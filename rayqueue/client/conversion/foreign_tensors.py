@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.error_text import first_line
 from rayqueue.client.conversion.rejections import UnfitValue
+from rayqueue.common.util.error_text import first_line
 
 # DLPack's device types for the CPU's memory, and for the parts of it that CUDA and ROCm have pinned.
 _HOST_DEVICES = (1, 3, 11)

@@ -15,11 +15,11 @@ from contextlib import suppress
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.error_text import first_line
 from rayqueue.client.conversion.schema_cache import per_schema
+from rayqueue.common.format.schema.column_types import ColumnType, children_of, offset_width, stored_offsets
+from rayqueue.common.format.schema.schemas import leaf_types
+from rayqueue.common.util.error_text import first_line
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.schema.column_types import ColumnType, children_of, offset_width, stored_offsets
-from rayqueue.format.schema.schemas import leaf_types
 
 # Up to this size, one call of Arrow's full validation is faster than a check of each column in Python.
 _MAX_FULLY_VALIDATED_BYTES = 512 << 10

@@ -14,9 +14,9 @@ from typing import Any
 import msgspec
 import numpy as np
 
-from rayqueue._internal.class_fields import is_pydantic
-from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.conversion.foreign_tensors import as_numpy
+from rayqueue.common.util.class_fields import is_pydantic
+from rayqueue.common.util.instance_values import unpack_instance
 
 # A reader's Python can limit the integers that it parses, but not to fewer than 640 digits.
 _MAX_INTEGER_BITS = 2048

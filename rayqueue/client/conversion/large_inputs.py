@@ -16,15 +16,15 @@ import numpy.typing as npt
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.conversion.dict_columns import is_pandas_column, pandas_values
 from rayqueue.client.conversion.exports import export_table, is_exported_frame, is_pandas
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.integrity import is_too_deep
 from rayqueue.client.conversion.rejections import UnfitValue
 from rayqueue.client.conversion.schema_cache import per_schema
+from rayqueue.common.format.schema.column_types import is_text_or_bytes
+from rayqueue.common.util.instance_values import unpack_instance
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.schema.column_types import is_text_or_bytes
 
 # The estimated size above which data is divided. An estimate can be eight times too low before a column overflows.
 MAX_PART_BYTES = 256 << 20

@@ -21,10 +21,10 @@ import pyarrow as pa
 
 from rayqueue.client.conversion.decoding import with_declared_types
 from rayqueue.client.conversion.table_converter import TableConverter
+from rayqueue.common.format.log.projection import layout_converter
+from rayqueue.common.format.schema.fields import SchemaField
+from rayqueue.common.format.schema.log_schema import LogSchema, reassigned_names
 from rayqueue.errors import RecordTooLarge, SchemaMismatch
-from rayqueue.format.log.projection import layout_converter
-from rayqueue.format.schema.fields import SchemaField
-from rayqueue.format.schema.log_schema import LogSchema, reassigned_names
 
 
 def convert_by_name(

@@ -41,7 +41,6 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.arguments import aware_datetime
 from rayqueue.client.conversion.decoding import PickledBytes
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor, is_tensor_type, nested_as_numpy
@@ -65,9 +64,17 @@ from rayqueue.client.conversion.tensors import (
     list_levels,
     wrong_shape,
 )
-from rayqueue.format.json.json_columns import is_json
-from rayqueue.format.schema.column_types import UUID, ColumnType, format_type, is_list, is_text_or_bytes, numpy_dtype
-from rayqueue.format.schema.unix_times import find_wrong_unit
+from rayqueue.common.format.json.json_columns import is_json
+from rayqueue.common.format.schema.column_types import (
+    UUID,
+    ColumnType,
+    format_type,
+    is_list,
+    is_text_or_bytes,
+    numpy_dtype,
+)
+from rayqueue.common.format.schema.unix_times import find_wrong_unit
+from rayqueue.common.util.instance_values import unpack_instance
 
 _Converter = Callable[[Any], Any]
 

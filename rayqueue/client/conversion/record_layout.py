@@ -15,7 +15,7 @@ import msgspec
 import pyarrow as pa
 
 from rayqueue.client.conversion.tables import DEFAULT_TABLE_SCHEMA, LEADING_COLUMNS, TopicLayout
-from rayqueue.format.schema.log_schema import MetadataColumns
+from rayqueue.common.format.schema.log_schema import MetadataColumns
 
 # The positions of the system columns in a table of a typed topic.
 KEY, HEADERS, TOMBSTONE, RESCUED_VALUE, RESCUED_ERROR = range(-5, 0)

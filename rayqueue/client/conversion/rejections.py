@@ -10,10 +10,10 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.error_text import first_line
+from rayqueue.common.format.schema.column_types import ColumnType
+from rayqueue.common.format.schema.former_names import ConflictingNames
+from rayqueue.common.util.error_text import first_line
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.schema.column_types import ColumnType
-from rayqueue.format.schema.former_names import ConflictingNames
 
 # The exceptions with which Arrow, NumPy and the converters reject a value.
 CONVERSION_ERRORS = (pa.ArrowException, TypeError, ValueError, ArithmeticError, RecursionError)

@@ -14,9 +14,6 @@ import numpy as np
 import pyarrow as pa
 from msgspec.structs import replace
 
-from rayqueue._internal.class_fields import CLASS_KINDS
-from rayqueue._internal.clock import wall_ms
-from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.conversion.casts import check_values
 from rayqueue.client.conversion.foreign_tensors import as_numpy
 from rayqueue.client.conversion.python_values import (
@@ -34,15 +31,18 @@ from rayqueue.client.conversion.rejections import (
     explaining_rejections,
 )
 from rayqueue.client.conversion.value_sizes import FIXED_SIZE_CLASSES, fixed_size, measure_for, size_of_null
-from rayqueue.errors import SchemaMismatch
-from rayqueue.format import codec
-from rayqueue.format.codec.layouts import describe_message
-from rayqueue.format.codec.types import EncodedRow, FieldLayout, RowWriter
-from rayqueue.format.schema.column_types import (
+from rayqueue.common.format import codec
+from rayqueue.common.format.codec.layouts import describe_message
+from rayqueue.common.format.codec.types import EncodedRow, FieldLayout, RowWriter
+from rayqueue.common.format.schema.column_types import (
     ColumnType,
 )
-from rayqueue.format.schema.log_schema import LogSchema, parse_key
-from rayqueue.format.schema.row_sizes import row_sizes
+from rayqueue.common.format.schema.log_schema import LogSchema, parse_key
+from rayqueue.common.format.schema.row_sizes import row_sizes
+from rayqueue.common.util.class_fields import CLASS_KINDS
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.common.util.instance_values import unpack_instance
+from rayqueue.errors import SchemaMismatch
 
 type _Unpacker = Callable[[Any], Any]
 

@@ -18,16 +18,16 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.class_fields import CLASS_KINDS, Hint, class_fields, is_event_class, is_pydantic, read_hint
-from rayqueue._internal.pydantic_values import stored_form
 from rayqueue.client.conversion.exports import export_table, is_exported_frame, is_pandas
 from rayqueue.client.conversion.foreign_tensors import nested_as_numpy
 from rayqueue.client.conversion.table_converter import index_column_name
 from rayqueue.client.conversion.tables import CONVERSION_ERRORS, pandas_field
+from rayqueue.common.format.schema.column_types import MAX_DEPTH
+from rayqueue.common.format.schema.schemas import leaf_types
+from rayqueue.common.format.schema.type_text import parse_type
+from rayqueue.common.util.class_fields import CLASS_KINDS, Hint, class_fields, is_event_class, is_pydantic, read_hint
+from rayqueue.common.util.pydantic_values import stored_form
 from rayqueue.errors import ConfigError, SchemaMismatch
-from rayqueue.format.schema.column_types import MAX_DEPTH
-from rayqueue.format.schema.schemas import leaf_types
-from rayqueue.format.schema.type_text import parse_type
 
 # An Arrow schema, a table or a DataFrame, a dict from column name to type, or an event's class.
 type SchemaLike = pa.Schema | pa.Table | pa.RecordBatch | Mapping[str, Any] | type

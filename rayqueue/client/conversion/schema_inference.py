@@ -16,11 +16,11 @@ from typing import Any, NamedTuple
 
 import pyarrow as pa
 
-from rayqueue.format.json.json_columns import InvalidJson, parse_object
-from rayqueue.format.schema.column_types import MAX_DEPTH
-from rayqueue.format.schema.fields import SchemaField
-from rayqueue.format.schema.schemas import MAX_COLUMNS
-from rayqueue.format.schema.type_text import is_writable_name
+from rayqueue.common.format.json.json_columns import InvalidJson, parse_object
+from rayqueue.common.format.schema.column_types import MAX_DEPTH
+from rayqueue.common.format.schema.fields import SchemaField
+from rayqueue.common.format.schema.schemas import MAX_COLUMNS
+from rayqueue.common.format.schema.type_text import is_writable_name
 
 # A nested object with more distinct keys probably uses them as data, such as user ids.
 MAX_STRUCT_FIELDS = 100

@@ -13,18 +13,18 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue._excerpts import quoted
-from rayqueue._internal.commands import advised
 from rayqueue.client.arguments import epoch_ms
 from rayqueue.client.conversion.foreign_tensors import as_numpy, is_tensor
 from rayqueue.client.conversion.json_encoding import encode_json
 from rayqueue.client.conversion.local_time import check_is_one_instant
 from rayqueue.client.conversion.rejections import UnfitValue
-from rayqueue.config.topic import MAX_RECORD_BYTES
+from rayqueue.common.config.topic import MAX_RECORD_BYTES
+from rayqueue.common.format.schema.row_sizes import find_oversized_row
+from rayqueue.common.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
+from rayqueue.common.format.schema.unix_times import find_wrong_unit
+from rayqueue.common.text.excerpts import quoted
+from rayqueue.common.util.commands import advised
 from rayqueue.errors import ConfigError, RecordTooLarge, SerializationError
-from rayqueue.format.schema.row_sizes import find_oversized_row
-from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
-from rayqueue.format.schema.unix_times import find_wrong_unit
 
 Serializer = Callable[[Any], bytes | None]
 Headers = Mapping[str, bytes | str | None] | Iterable[tuple[str, bytes | str | None]]

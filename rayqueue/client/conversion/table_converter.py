@@ -16,8 +16,6 @@ import numpy as np
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue._excerpts import quoted
-from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.arguments import aware_datetime
 from rayqueue.client.conversion import time_zones
 from rayqueue.client.conversion.casts import cast_column, decode_dictionary, is_stored_unchanged
@@ -41,25 +39,27 @@ from rayqueue.client.conversion.rejections import (
 from rayqueue.client.conversion.serialization import Serializer, check_timestamp, timestamp_ms
 from rayqueue.client.conversion.tensors import wrong_shape
 from rayqueue.client.conversion.time_zones import UNKNOWN_ORIGIN, TimeOrigin
-from rayqueue.errors import RayQueueError, SchemaMismatch, SerializationError
-from rayqueue.format.batch_header import HAS_KEYS, OPTIONAL_COLUMNS
-from rayqueue.format.codec import RecordBuffer, table_copier
-from rayqueue.format.codec.plain import TableCopier
-from rayqueue.format.codec.types import Table, read_table
-from rayqueue.format.log.batches import int64_values
-from rayqueue.format.schema.column_types import (
+from rayqueue.common.format.batch_header import HAS_KEYS, OPTIONAL_COLUMNS
+from rayqueue.common.format.codec import RecordBuffer, table_copier
+from rayqueue.common.format.codec.plain import TableCopier
+from rayqueue.common.format.codec.types import Table, read_table
+from rayqueue.common.format.log.batches import int64_values
+from rayqueue.common.format.schema.column_types import (
     ColumnType,
     format_type,
     is_text_or_bytes,
 )
-from rayqueue.format.schema.log_schema import LogSchema, MetadataColumns, key_bytes, used_columns
-from rayqueue.format.schema.row_sizes import null_size
-from rayqueue.format.schema.schemas import (
+from rayqueue.common.format.schema.log_schema import LogSchema, MetadataColumns, key_bytes, used_columns
+from rayqueue.common.format.schema.row_sizes import null_size
+from rayqueue.common.format.schema.schemas import (
     DEFAULT_SCHEMA,
     TIMESTAMP_TYPE,
     declared_type,
     nulls,
 )
+from rayqueue.common.text.excerpts import quoted
+from rayqueue.common.util.instance_values import unpack_instance
+from rayqueue.errors import RayQueueError, SchemaMismatch, SerializationError
 
 _UNNAMED_INDEX_PREFIX = "__index_level_"
 _MAX_CACHED_ROWS = 64 * 1024

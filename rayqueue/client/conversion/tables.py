@@ -16,21 +16,21 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.error_text import closest_name
 from rayqueue.client.conversion.decoding import DictConverter, create_run_reader, resolve, to_declared
-from rayqueue.errors import SchemaMismatch, UnselectedTombstone
-from rayqueue.format.batch_header import HAS_RESCUED, LAYOUT_ATTRIBUTES, OPTIONAL_COLUMNS, IndexEntry
-from rayqueue.format.codec.types import RunReader
-from rayqueue.format.log.batches import Offsets
-from rayqueue.format.schema.column_types import CATEGORIES_KEY, ColumnType, boolean_values, category_class
-from rayqueue.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
-from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, SchemaHistory
-from rayqueue.format.schema.schemas import (
+from rayqueue.common.format.batch_header import HAS_RESCUED, LAYOUT_ATTRIBUTES, OPTIONAL_COLUMNS, IndexEntry
+from rayqueue.common.format.codec.types import RunReader
+from rayqueue.common.format.log.batches import Offsets
+from rayqueue.common.format.schema.column_types import CATEGORIES_KEY, ColumnType, boolean_values, category_class
+from rayqueue.common.format.schema.fixed_lists import copy_unsafe_slices, has_nested_fixed_lists
+from rayqueue.common.format.schema.log_schema import UNTYPED_SCHEMA, SchemaHistory
+from rayqueue.common.format.schema.schemas import (
     DEFAULT_SCHEMA,
     metadata_column,
     serialize_schema,
 )
-from rayqueue.protocol.controller import TopicInfo
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.util.error_text import closest_name
+from rayqueue.errors import SchemaMismatch, UnselectedTombstone
 
 # The number of metadata columns at the start of a table with all columns.
 LEADING_COLUMNS = 4

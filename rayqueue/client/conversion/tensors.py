@@ -14,7 +14,14 @@ import numpy.typing as npt
 import pyarrow as pa
 
 from rayqueue.client.conversion.rejections import UnfitValue
-from rayqueue.format.schema.column_types import ColumnType, Int64Array, Tensor, is_list, list_lengths, with_fields
+from rayqueue.common.format.schema.column_types import (
+    ColumnType,
+    Int64Array,
+    Tensor,
+    is_list,
+    list_lengths,
+    with_fields,
+)
 
 _MAX_LIST_OFFSET = 2**31 - 1
 

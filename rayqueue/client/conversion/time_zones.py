@@ -10,9 +10,9 @@ import pyarrow as pa
 
 from rayqueue.client.conversion.local_time import is_naive_pandas_time, local_zone
 from rayqueue.client.conversion.python_values import nested_values
+from rayqueue.common.format.schema.column_types import ColumnType, flatten
+from rayqueue.common.format.schema.schemas import leaf_types
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.schema.column_types import ColumnType, flatten
-from rayqueue.format.schema.schemas import leaf_types
 
 
 class TimeOrigin(NamedTuple):

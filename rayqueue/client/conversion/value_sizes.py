@@ -14,8 +14,8 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.format.schema.column_types import ColumnType, is_list, is_text_or_bytes
-from rayqueue.format.schema.row_sizes import null_size, stored_size
+from rayqueue.common.format.schema.column_types import ColumnType, is_list, is_text_or_bytes
+from rayqueue.common.format.schema.row_sizes import null_size, stored_size
 
 # Returns the size of a value that is not None, in bytes. A boolean counts as one byte.
 type Measure = Callable[[Any], int | None]

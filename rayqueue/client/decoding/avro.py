@@ -36,7 +36,7 @@ import pyruhvro
 
 from rayqueue.client.decoding.columns import JSON_COLUMN, MAX_FIELDS, VALUE, Column, Kind
 from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, is_panic
-from rayqueue.format.schema.column_types import (
+from rayqueue.common.format.schema.column_types import (
     MAX_DEPTH,
     boolean_array,
     children_of,
@@ -44,7 +44,7 @@ from rayqueue.format.schema.column_types import (
     validity,
     with_children,
 )
-from rayqueue.schema_registry import avro_names
+from rayqueue.common.schemas import avro_names
 
 # A value may have one item for each of its bytes, and this many more.
 _MAX_EMPTY_ITEMS = 1000

@@ -11,7 +11,7 @@ from rayqueue.client.decoding.registries import ClusterRegistry, HttpRegistry, S
 from rayqueue.client.decoding.writers import WriterSchema
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Operation, ScheduledTask
-from rayqueue.config.clients import DeserializingConfig
+from rayqueue.common.config.clients import DeserializingConfig
 from rayqueue.errors import RayQueueError, SchemaRegistryUnavailable
 
 # Values that are not framed can look like any number of ids, so one lookup has only this many.

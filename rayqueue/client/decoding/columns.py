@@ -16,7 +16,7 @@ from functools import cached_property, partial
 import pyarrow as pa
 import pyarrow.compute as pc
 
-from rayqueue.format.schema.column_types import (
+from rayqueue.common.format.schema.column_types import (
     ColumnType,
     children_of,
     flatten,
@@ -24,8 +24,8 @@ from rayqueue.format.schema.column_types import (
     is_text_or_bytes,
     with_children,
 )
-from rayqueue.format.schema.row_sizes import null_size
-from rayqueue.format.schema.schemas import metadata_column, nulls
+from rayqueue.common.format.schema.row_sizes import null_size
+from rayqueue.common.format.schema.schemas import metadata_column, nulls
 
 # A small schema can use a named type many times, so that its columns grow exponentially.
 MAX_FIELDS = 10_000

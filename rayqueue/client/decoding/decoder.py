@@ -27,12 +27,12 @@ from rayqueue.client.decoding.own_values import OwnValues
 from rayqueue.client.decoding.payloads import PayloadDecoder, Step, topic_schema
 from rayqueue.client.decoding.writers import MAX_STEP_ROWS
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.config.clients import DeserializingConfig
+from rayqueue.common.config.clients import DeserializingConfig
+from rayqueue.common.format.schema.column_types import ColumnType, boolean_array, validity, value_offsets
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.format.schema.schemas import binary_array, check_columns, nulls, serialize_schema
+from rayqueue.common.protocol.controller import TopicInfo
 from rayqueue.errors import ConfigError, SchemaMismatch, UndecodableValue
-from rayqueue.format.schema.column_types import ColumnType, boolean_array, validity, value_offsets
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.format.schema.schemas import binary_array, check_columns, nulls, serialize_schema
-from rayqueue.protocol.controller import TopicInfo
 
 MAX_STEP_BYTES = 1 << 20
 _MAX_REASON_CHARACTERS = 500

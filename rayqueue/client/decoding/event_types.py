@@ -42,8 +42,8 @@ from rayqueue.client.decoding.columns import (
     unknown_field,
 )
 from rayqueue.client.decoding.writers import Writer
-from rayqueue.format.schema.column_types import ColumnType, flatten, validity, with_children
-from rayqueue.format.schema.schemas import nulls
+from rayqueue.common.format.schema.column_types import ColumnType, flatten, validity, with_children
+from rayqueue.common.format.schema.schemas import nulls
 
 # The event type of plain JSON, and of those versions of the topic's subject that have no name.
 UNNAMED = ""

@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 from referencing.exceptions import Unresolvable
 
-from rayqueue.schema_registry.json_references import JsonSchema
+from rayqueue.common.schemas.json_references import JsonSchema
 
 # Each value is compared with every branch, so a schema with more branches counts as one event type.
 _MAX_BRANCHES = 100

@@ -29,9 +29,9 @@ from rayqueue.client.decoding.columns import (
 from rayqueue.client.decoding.json_branches import BranchSelector, named_branches, title_of
 from rayqueue.client.decoding.json_values import INTEGER_COLUMNS, as_object, column_for_integers
 from rayqueue.client.decoding.writers import FieldCounter, Writer, WriterSchema
+from rayqueue.common.schemas.json_references import JsonSchema
+from rayqueue.common.schemas.schemas import ResolvedSchema
 from rayqueue.errors import InvalidSchema
-from rayqueue.schema_registry.json_references import JsonSchema
-from rayqueue.schema_registry.schemas import ResolvedSchema
 
 _SCALAR_TYPES = {"boolean": pa.bool_(), "integer": pa.int64(), "number": pa.float64(), "string": pa.string()}
 _VERSION_SUFFIX = re.compile(r"[ ._-]?[vV][\d.]{1,16}$")

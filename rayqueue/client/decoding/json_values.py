@@ -27,9 +27,9 @@ from rayqueue.client.decoding.columns import (
 )
 from rayqueue.client.decoding.event_types import has_alternatives
 from rayqueue.client.decoding.writers import MAX_DECODED_BYTES
+from rayqueue.common.format.json.json_columns import InvalidJson, JsonRows
+from rayqueue.common.format.schema.column_types import ColumnType
 from rayqueue.errors import RecordTooLarge
-from rayqueue.format.json.json_columns import InvalidJson, JsonRows
-from rayqueue.format.schema.column_types import ColumnType
 
 # The columns for integers in the order in which they widen, each with the values that it holds.
 INTEGER_COLUMNS = (

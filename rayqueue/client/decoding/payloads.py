@@ -28,9 +28,9 @@ from rayqueue.client.decoding.event_types import (
 from rayqueue.client.decoding.json_values import JsonReader, as_object, grow_columns
 from rayqueue.client.decoding.own_values import is_json_object
 from rayqueue.client.decoding.writers import MAX_DECODED_BYTES, BinaryWriter, Writer, WriterSchema
+from rayqueue.common.format.schema.column_types import Int64Array, value_offsets
+from rayqueue.common.format.schema.schemas import binary_array, check_columns, nulls
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.schema.column_types import Int64Array, value_offsets
-from rayqueue.format.schema.schemas import binary_array, check_columns, nulls
 
 log = logging.getLogger("rayqueue.consumer")
 

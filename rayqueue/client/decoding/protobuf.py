@@ -27,9 +27,9 @@ from google.protobuf.message import DecodeError
 
 from rayqueue.client.decoding.columns import JSON_COLUMN, MAX_FIELDS, Column, Kind
 from rayqueue.client.decoding.writers import TOO_MANY_ITEMS, BinaryWriter, FieldCounter, Writer, WriterSchema, is_panic
+from rayqueue.common.format.schema.column_types import children_of, flatten, with_children
+from rayqueue.common.schemas.protobuf_repairs import declared_name, escape_name
 from rayqueue.errors import InvalidSchema
-from rayqueue.format.schema.column_types import children_of, flatten, with_children
-from rayqueue.schema_registry.protobuf_repairs import declared_name, escape_name
 
 _SCALAR_TYPES = {
     FieldDescriptor.CPPTYPE_BOOL: pa.bool_(),

@@ -19,13 +19,16 @@ from urllib.parse import quote, unquote, urlsplit
 
 import msgspec
 
-from rayqueue._internal.dependencies import AVRO_DECODER, JSON_SCHEMA_PARSER, PROTOBUF_DECODER
 from rayqueue.client.admin import subjects
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.decoding.writers import SingleWriterSchema, WriterSchema
 from rayqueue.client.network.client import NetworkClient
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.config.clients import DeserializingConfig
+from rayqueue.common.config.clients import DeserializingConfig
+from rayqueue.common.network.tls import client_context
+from rayqueue.common.schemas.schemas import ResolvedSchema, SchemaType, parse_avro, parse_protobuf
+from rayqueue.common.schemas.subjects import MAX_REFERENCES, MAX_RESOLVED_BYTES, MAX_SCHEMA_BYTES
+from rayqueue.common.util.dependencies import AVRO_DECODER, JSON_SCHEMA_PARSER, PROTOBUF_DECODER
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
@@ -36,9 +39,6 @@ from rayqueue.errors import (
     SubjectNotFound,
     TopicAuthorizationFailed,
 )
-from rayqueue.net.tls import client_context
-from rayqueue.schema_registry.schemas import ResolvedSchema, SchemaType, parse_avro, parse_protobuf
-from rayqueue.schema_registry.subjects import MAX_REFERENCES, MAX_RESOLVED_BYTES, MAX_SCHEMA_BYTES
 
 # Only this many of a subject's latest versions contribute columns before a record uses them.
 MAX_VERSIONS = 100
@@ -266,7 +266,7 @@ def compile_schema(schema: ResolvedSchema) -> WriterSchema | str:
         if schema.schema_type is SchemaType.PROTOBUF:
             with PROTOBUF_DECODER.importing():
                 from rayqueue.client.decoding.protobuf import ProtobufSchema
-                from rayqueue.schema_registry import protobuf_files  # noqa: F401
+                from rayqueue.common.schemas import protobuf_files  # noqa: F401
 
             return ProtobufSchema(parse_protobuf(schema))
         with JSON_SCHEMA_PARSER.importing():

@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterable, Iterator
 import pyarrow as pa
 
 from rayqueue.client.decoding.columns import MAX_FIELDS, Column
+from rayqueue.common.format.schema.column_types import MAX_DEPTH
 from rayqueue.errors import InvalidSchema
-from rayqueue.format.schema.column_types import MAX_DEPTH
 
 # The memory that the columns of one record, or of the records that are decoded together, may take.
 MAX_DECODED_BYTES = 256 << 20

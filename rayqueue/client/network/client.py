@@ -24,10 +24,34 @@ from typing import Any, NamedTuple, Protocol
 import msgspec
 import pyarrow as pa
 
-from rayqueue._internal.backoff import doubled
 from rayqueue.client.network.reachability import Reachability
 from rayqueue.client.network.scheduler import Future, Operation, Semaphore, TaskScheduler, Timer
-from rayqueue.config.clients import CommonConfig
+from rayqueue.common.config.clients import CommonConfig
+from rayqueue.common.network import framing
+from rayqueue.common.network.addresses import format_address
+from rayqueue.common.network.framing import (
+    NO_CLIENT_ID,
+    REQUEST_HEADER,
+    RESPONSE_HEADER,
+    RESPONSE_HEADER_END,
+    SIZE,
+    SMALL_FRAME_BYTES,
+    Buffer,
+)
+from rayqueue.common.network.handshake import Handshake
+from rayqueue.common.protocol.api import (
+    AUTHENTICATE,
+    HANDSHAKE,
+    Api,
+    AuthenticateMessage,
+    HandshakeRequest,
+    HandshakeResponse,
+    encode,
+    malformed,
+)
+from rayqueue.common.protocol.controller import Endpoint
+from rayqueue.common.security.sasl import SaslClient, SaslCredentials
+from rayqueue.common.util.backoff import doubled
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
@@ -41,30 +65,6 @@ from rayqueue.errors import (
     UnsupportedVersion,
     from_code,
 )
-from rayqueue.net import framing
-from rayqueue.net.addresses import format_address
-from rayqueue.net.framing import (
-    NO_CLIENT_ID,
-    REQUEST_HEADER,
-    RESPONSE_HEADER,
-    RESPONSE_HEADER_END,
-    SIZE,
-    SMALL_FRAME_BYTES,
-    Buffer,
-)
-from rayqueue.net.handshake import Handshake
-from rayqueue.protocol.api import (
-    AUTHENTICATE,
-    HANDSHAKE,
-    Api,
-    AuthenticateMessage,
-    HandshakeRequest,
-    HandshakeResponse,
-    encode,
-    malformed,
-)
-from rayqueue.protocol.controller import Endpoint
-from rayqueue.security.sasl import SaslClient, SaslCredentials
 
 log = logging.getLogger("rayqueue.client")
 

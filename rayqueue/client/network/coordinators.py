@@ -6,6 +6,9 @@ from collections.abc import Callable
 from typing import Any
 
 from rayqueue.client.network.metadata import ClusterMetadata
+from rayqueue.common.protocol.api import Api
+from rayqueue.common.protocol.controller import Endpoint
+from rayqueue.common.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest, GroupCoordinatorAddress
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConcurrentTransactions,
@@ -13,9 +16,6 @@ from rayqueue.errors import (
     RayQueueError,
     RequestTimeout,
 )
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.groups import FIND_GROUP_COORDINATOR, FindGroupCoordinatorRequest, GroupCoordinatorAddress
 
 # A coordinator that has not responded after this time is frozen or cannot write. The request is sent again.
 ATTEMPT_TIMEOUT_S = 5.0

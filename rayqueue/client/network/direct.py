@@ -22,8 +22,8 @@ from typing import Any
 
 from rayqueue.client.network.client import DirectCall, NodeConnection
 from rayqueue.client.network.drivers import WAIT_SLICE_S, BlockingDriver
+from rayqueue.common.network.framing import Buffer
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
-from rayqueue.net.framing import Buffer
 
 # After a direct call, the I/O thread leaves the socket to the callers for this time. It does not notice a disconnection
 # in the meantime.

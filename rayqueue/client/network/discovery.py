@@ -26,25 +26,25 @@ import tempfile
 import threading
 from typing import Any, NamedTuple
 
-from rayqueue._internal.dependencies import RAY
-from rayqueue._internal.forks import delays_forks, has_inherited_ray_connection, is_ray_initialized
-from rayqueue._internal.interrupts import InterruptSafeLock
 from rayqueue.client.network.client import Security
 from rayqueue.client.network.local_brokers import BrokerNotice, find_brokers
-from rayqueue.config import settings
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.clients import CommonConfig
+from rayqueue.common.config import settings
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.clients import CommonConfig
+from rayqueue.common.network.addresses import format_addresses
+from rayqueue.common.protocol.groups import RayProcess
+from rayqueue.common.security.sasl import SaslCredentials
+from rayqueue.common.security.scram import ScramMechanism
+from rayqueue.common.util.dependencies import RAY
+from rayqueue.common.util.forks import delays_forks, has_inherited_ray_connection, is_ray_initialized
+from rayqueue.common.util.interrupts import InterruptSafeLock
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, ConfigError, RayQueueError
-from rayqueue.net.addresses import format_addresses
-from rayqueue.protocol.groups import RayProcess
-from rayqueue.security.sasl import SaslCredentials
-from rayqueue.security.scram import ScramMechanism
 
 LOOKUP_TIMEOUT_S = 120.0
 _LOOKUP_PROGRAM = """
 import sys
 sys.path[:] = sys.argv[4:]
-from rayqueue.ray_api import lookup
+from rayqueue.common.ray import lookup
 getattr(lookup, sys.argv[1])(sys.argv[2], int(sys.argv[3]))
 """
 
@@ -156,7 +156,7 @@ def _locate(name: str) -> _Location:
         try:
             return _locate_in_connected_ray(name)
         except ClusterNotRunning:
-            from rayqueue.ray_api import ray_session
+            from rayqueue.common.ray import ray_session
 
             # A program that uses another program's cluster starts a separate Ray for its stages and datasets.
             may_be_elsewhere = is_expected_in_other_ray(name) or ray_session.is_worker_beside_other_program()
@@ -178,7 +178,7 @@ def _locate_in_other_ray(name: str) -> _Location:
 
 
 def _locate_in_connected_ray(name: str) -> _Location:
-    from rayqueue.ray_api import lookup, private
+    from rayqueue.common.ray import lookup, private
 
     if not has_inherited_ray_connection():
         return _Location(*lookup.locate(name))
@@ -191,7 +191,7 @@ def _locate_in_connected_ray(name: str) -> _Location:
 
 
 def ask_in_subprocess(name: str, ray_address: str = "", function: str = "main") -> Any:
-    """Runs a main function of `ray_api.lookup`, and returns its result. `ray_address` selects the Ray instance.
+    """Runs a main function of `common.ray.lookup`, and returns its result. `ray_address` selects the Ray instance.
 
     The exit status is not used, because a server such as gunicorn may collect it first.
     """
@@ -248,7 +248,7 @@ def current_ray_process() -> RayProcess:
     """Returns the Ray job and actor of this process. It neither imports Ray nor blocks."""
     if not hasattr(sys.modules.get("ray"), "is_initialized") or has_inherited_ray_connection():
         return RayProcess()
-    from rayqueue.ray_api import private
+    from rayqueue.common.ray import private
 
     return RayProcess(*private.job_and_actor_ids())
 

@@ -30,8 +30,6 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any
 
-from rayqueue._internal.clock import monotonic_s
-from rayqueue._internal.interrupts import InterruptSafeLock
 from rayqueue.client.network.callback_thread import CallbackThread
 from rayqueue.client.network.client import NetworkClient, Security
 from rayqueue.client.network.deferred_logs import DeferredLogs, start_thread
@@ -40,9 +38,11 @@ from rayqueue.client.network.life_cycle import TIMEOUT_MARGIN_S, close_at_child_
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import MAX_DELAY_S, Future, Operation, ScheduledTask, TaskScheduler
 from rayqueue.client.network.transport import NO_SIGNAL, SocketTransport
-from rayqueue.config.clients import CommonConfig
+from rayqueue.common.config.clients import CommonConfig
+from rayqueue.common.network.tls import FileVersions, client_context, file_versions
+from rayqueue.common.util.clock import monotonic_s
+from rayqueue.common.util.interrupts import InterruptSafeLock
 from rayqueue.errors import ClientClosed, ConfigError, RayQueueError, RequestTimeout
-from rayqueue.net.tls import FileVersions, client_context, file_versions
 
 log = logging.getLogger("rayqueue.client")
 

@@ -12,12 +12,36 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.commands import advised
-from rayqueue._internal.error_text import closest_name
 from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection, Security, copy_error
 from rayqueue.client.network.scheduler import Future, Operation, ScheduledTask
-from rayqueue.config.names import check_topic_name
+from rayqueue.common.config.names import check_topic_name
+from rayqueue.common.network.addresses import format_address, parse_addresses
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Api
+from rayqueue.common.protocol.controller import (
+    METADATA,
+    BrokerInfo,
+    Endpoint,
+    MetadataRequest,
+    MetadataResponse,
+    PartitionInfo,
+    TopicFilter,
+    TopicInfo,
+)
+from rayqueue.common.protocol.replica import (
+    COUNT_SKIPPED,
+    LIST_OFFSETS,
+    CountSkippedRequest,
+    ListOffsetsRequest,
+    OffsetQuery,
+    OffsetResult,
+    RangeQuery,
+    SkippedResult,
+)
+from rayqueue.common.security import acls
+from rayqueue.common.security.caller import describe_denial
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.error_text import closest_name
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
@@ -31,30 +55,6 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_code,
 )
-from rayqueue.net.addresses import format_address, parse_addresses
-from rayqueue.protocol.api import MAX_SHORT_LIST, Api
-from rayqueue.protocol.controller import (
-    METADATA,
-    BrokerInfo,
-    Endpoint,
-    MetadataRequest,
-    MetadataResponse,
-    PartitionInfo,
-    TopicFilter,
-    TopicInfo,
-)
-from rayqueue.protocol.replica import (
-    COUNT_SKIPPED,
-    LIST_OFFSETS,
-    CountSkippedRequest,
-    ListOffsetsRequest,
-    OffsetQuery,
-    OffsetResult,
-    RangeQuery,
-    SkippedResult,
-)
-from rayqueue.security import acls
-from rayqueue.security.caller import describe_denial
 
 log = logging.getLogger("rayqueue.client")
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rayqueue.config.environment import BOOTSTRAP_VARIABLE, is_from_environment
+from rayqueue.common.config.environment import BOOTSTRAP_VARIABLE, is_from_environment
+from rayqueue.common.network.addresses import format_address, parse_addresses
+from rayqueue.common.protocol.controller import Endpoint
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
-from rayqueue.net.addresses import format_address, parse_addresses
-from rayqueue.protocol.controller import Endpoint
 
 # A process that has crashed is replaced sooner than this. A consumer raises no error, so the client logs the reason.
 WARNING_S = 3.0

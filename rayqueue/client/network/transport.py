@@ -13,14 +13,14 @@ from functools import partial
 from itertools import islice
 from typing import Any, Protocol
 
-from rayqueue._internal.forks import delays_forks
 from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection
 from rayqueue.client.network.scheduler import Future, TaskScheduler
+from rayqueue.common.network import framing
+from rayqueue.common.network.connection import certificate_error
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.network.socket_owner import peer_uid
+from rayqueue.common.util.forks import delays_forks
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
-from rayqueue.net import framing
-from rayqueue.net.connection import certificate_error
-from rayqueue.net.framing import Buffer
-from rayqueue.net.socket_owner import peer_uid
 
 MAX_PIECES_PER_SEND = 512  # The kernel's limit is 1,024.
 # A TLS socket reports nothing as sent until it has sent all of its argument, which would hide a slow link's progress.

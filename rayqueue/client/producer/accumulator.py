@@ -46,11 +46,11 @@ from rayqueue.client.network.scheduler import Future
 from rayqueue.client.producer.batches import BUFFER_OVERHEAD, BatchSlice, Calls, TablePart, TopicBatch
 from rayqueue.client.producer.partition_queue import PartitionQueue
 from rayqueue.client.producer.topic import ProducerTopic
-from rayqueue.config.clients import ProducerConfig
-from rayqueue.errors import RayQueueError
-from rayqueue.format.codec import (
+from rayqueue.common.config.clients import ProducerConfig
+from rayqueue.common.format.codec import (
     RecordBuffer,
 )
+from rayqueue.errors import RayQueueError
 
 # An open batch reserves memory in steps of at least this size, so that most records need no accounting under the lock.
 MIN_RESERVATION_BYTES = 16 * 1024

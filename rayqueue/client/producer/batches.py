@@ -29,12 +29,12 @@ from rayqueue.client.producer.encoding import (
 from rayqueue.client.producer.idempotence import ProducerBatch
 from rayqueue.client.producer.partitioner import UNASSIGNED, Int64Array
 from rayqueue.client.producer.topic import ProducerTopic
-from rayqueue.errors import RayQueueError
-from rayqueue.format.batch_header import BatchLayout
-from rayqueue.format.codec import (
+from rayqueue.common.format.batch_header import BatchLayout
+from rayqueue.common.format.codec import (
     RecordBuffer,
 )
-from rayqueue.format.codec.types import Rows, Table, row_array
+from rayqueue.common.format.codec.types import Rows, Table, row_array
+from rayqueue.errors import RayQueueError
 from rayqueue.types import RecordMetadata
 
 OnDelivery = Callable[[RayQueueError | None, RecordMetadata], Any]

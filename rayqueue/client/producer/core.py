@@ -21,8 +21,6 @@ from typing import Any
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._excerpts import excerpt, quoted
-from rayqueue._internal.instance_values import unpack_instance
 from rayqueue.client.conversion.dict_columns import as_columns
 from rayqueue.client.conversion.large_inputs import divide
 from rayqueue.client.conversion.rows import TypedValue
@@ -56,7 +54,11 @@ from rayqueue.client.producer.partitioner import Int64Array, key_to_bytes
 from rayqueue.client.producer.sender import LEADER_CHECK_S, Sender
 from rayqueue.client.producer.topic import ProducerTopic, Rules
 from rayqueue.client.producer.transactions import TransactionManager
-from rayqueue.config.clients import ProducerConfig
+from rayqueue.common.config.clients import ProducerConfig
+from rayqueue.common.format.batch_header import HAS_TOMBSTONES, NO_PRODUCER, BatchLayout
+from rayqueue.common.format.codec.types import HEADER_OVERHEAD, RECORD_OVERHEAD
+from rayqueue.common.text.excerpts import excerpt, quoted
+from rayqueue.common.util.instance_values import unpack_instance
 from rayqueue.errors import (
     BrokerNotAvailable,
     BufferFull,
@@ -70,8 +72,6 @@ from rayqueue.errors import (
     SerializationError,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.batch_header import HAS_TOMBSTONES, NO_PRODUCER, BatchLayout
-from rayqueue.format.codec.types import HEADER_OVERHEAD, RECORD_OVERHEAD
 
 log = logging.getLogger("rayqueue.producer")
 

@@ -11,19 +11,19 @@ import pyarrow as pa
 
 from rayqueue.client.producer.idempotence import ProducerBatch
 from rayqueue.client.producer.topic import ProducerTopic
-from rayqueue.config.topic import STORED_CODECS
-from rayqueue.format.batch_header import CODEC_ATTRIBUTES, OPTIONAL_COLUMNS, BatchLayout
-from rayqueue.format.codec import (
+from rayqueue.common.config.topic import STORED_CODECS
+from rayqueue.common.format.batch_header import CODEC_ATTRIBUTES, OPTIONAL_COLUMNS, BatchLayout
+from rayqueue.common.format.codec import (
     RecordBuffer,
     wire_crc,
     write_buffers,
 )
-from rayqueue.format.codec.types import Table
-from rayqueue.format.ipc import declared_decompressed_size
-from rayqueue.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
-from rayqueue.format.schema.column_types import boolean_array
-from rayqueue.format.schema.log_schema import timestamp_position
-from rayqueue.format.schema.schemas import nulls
+from rayqueue.common.format.codec.types import Table
+from rayqueue.common.format.ipc import declared_decompressed_size
+from rayqueue.common.format.log.batches import MIN_COMPRESSED_BYTES, compress_batch
+from rayqueue.common.format.schema.column_types import boolean_array
+from rayqueue.common.format.schema.log_schema import timestamp_position
+from rayqueue.common.format.schema.schemas import nulls
 
 _size_of = attrgetter("size")
 

@@ -11,7 +11,7 @@ import time
 from collections.abc import Mapping
 from datetime import UTC, datetime
 
-from rayqueue._internal.commands import advised
+from rayqueue.common.util.commands import advised
 
 log = logging.getLogger("rayqueue.producer")
 

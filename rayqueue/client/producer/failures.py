@@ -17,10 +17,10 @@ from __future__ import annotations
 import threading
 from collections import Counter
 
-from rayqueue._internal.interrupts import InterruptSafeLock
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.producer.batches import BatchSlice, TablePart, TopicBatch
 from rayqueue.client.producer.outages import count_records
+from rayqueue.common.util.interrupts import InterruptSafeLock
 from rayqueue.errors import DeliveryTimeout, RayQueueError
 
 # A topic and a type of error.

@@ -22,7 +22,6 @@ from typing import TYPE_CHECKING, Any, NoReturn
 
 import msgspec
 
-from rayqueue._internal.clock import monotonic_s
 from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.network.client import copy_error
 from rayqueue.client.network.drivers import WAIT_SLICE_S, resolve
@@ -30,6 +29,7 @@ from rayqueue.client.producer.accumulator import CallbackExecutor
 from rayqueue.client.producer.batches import Awaited, BatchSlice, QueuedTable, Span, TopicBatch
 from rayqueue.client.producer.failures import UnnoticedFailures
 from rayqueue.client.producer.outages import LimitedWaiter, explain, failing_queue_of, stall_error
+from rayqueue.common.util.clock import monotonic_s
 from rayqueue.errors import DeliveryTimeout, RayQueueError, RequestTimeout
 from rayqueue.types import Duration, RecordMetadata
 

@@ -20,9 +20,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from rayqueue.common.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS
+from rayqueue.common.format.schema.schema_changes import UNTYPED_VERSION
 from rayqueue.errors import ClientClosed, ClosedDuringDelivery, DeliveryTimeout, RayQueueError
-from rayqueue.format.batch_header import NO_PRODUCER, SEQUENCE_MODULUS
-from rayqueue.format.schema.schema_changes import UNTYPED_VERSION
 
 MAX_EPOCH = (1 << 15) - 1
 NO_SEQUENCE = -1

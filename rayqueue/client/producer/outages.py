@@ -24,7 +24,7 @@ from rayqueue.client.producer.accumulator import RecordAccumulator
 from rayqueue.client.producer.batches import ALL_ROWS, Awaited, TopicBatch
 from rayqueue.client.producer.partition_queue import PartitionQueue
 from rayqueue.client.producer.topic import ProducerTopic
-from rayqueue.config.clients import ProducerConfig
+from rayqueue.common.config.clients import ProducerConfig
 from rayqueue.errors import DeliveryTimeout
 
 log = logging.getLogger("rayqueue.producer")

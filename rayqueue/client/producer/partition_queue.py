@@ -12,11 +12,11 @@ from rayqueue.client.producer.batches import BatchSlice, encode_slices
 from rayqueue.client.producer.encoding import decode, encode_tables
 from rayqueue.client.producer.idempotence import ProducerBatch, SequenceState
 from rayqueue.client.producer.topic import ProducerTopic
-from rayqueue.errors import InvalidRecord, InvalidTimestamp, RayQueueError
-from rayqueue.format.codec import (
+from rayqueue.common.format.codec import (
     SMALL_BATCH_RECORDS,
 )
-from rayqueue.protocol.controller import Endpoint
+from rayqueue.common.protocol.controller import Endpoint
+from rayqueue.errors import InvalidRecord, InvalidTimestamp, RayQueueError
 
 
 class PartitionQueue:

@@ -22,10 +22,10 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from rayqueue.common.format.codec import murmur2_column, partition_of
+from rayqueue.common.format.codec.types import Rows
+from rayqueue.common.format.schema.column_types import format_type, value_offsets
 from rayqueue.errors import SchemaMismatch
-from rayqueue.format.codec import murmur2_column, partition_of
-from rayqueue.format.codec.types import Rows
-from rayqueue.format.schema.column_types import format_type, value_offsets
 
 Int64Array = npt.NDArray[np.int64]
 

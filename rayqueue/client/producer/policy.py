@@ -17,7 +17,7 @@ import msgspec
 from rayqueue.client.producer.accumulator import RecordAccumulator
 from rayqueue.client.producer.batches import ALL_ROWS, TablePart, TopicBatch
 from rayqueue.client.producer.topic import ProducerTopic
-from rayqueue.config.clients import ProducerConfig
+from rayqueue.common.config.clients import ProducerConfig
 
 # The deadline of a rule that does not hold a batch.
 NO_WAIT = -math.inf

@@ -41,7 +41,21 @@ from rayqueue.client.producer.outages import OutageMonitor, count_records, expla
 from rayqueue.client.producer.partition_queue import PartitionQueue
 from rayqueue.client.producer.policy import MAX_GATHER_S, SendPolicy
 from rayqueue.client.producer.topic import ProducerTopic
-from rayqueue.config.clients import OUTAGE_TIMEOUT_MS, ProducerConfig
+from rayqueue.common.config.clients import OUTAGE_TIMEOUT_MS, ProducerConfig
+from rayqueue.common.format.batch_header import NO_PRODUCER
+from rayqueue.common.format.schema.schema_changes import SchemaCheck
+from rayqueue.common.network.framing import Buffer, negotiate_version
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.common.protocol.controller import INIT_PRODUCER_ID, TopicInfo
+from rayqueue.common.protocol.replica import (
+    MAX_DECOMPRESSED_REQUEST_BYTES,
+    NOTICE_CORRELATION_ID,
+    PRODUCE,
+    ProduceBatch,
+    ProduceRequest,
+    ProduceResponse,
+    ProduceResult,
+)
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
@@ -59,20 +73,6 @@ from rayqueue.errors import (
     UnknownSchemaVersion,
     UnknownTopicOrPartition,
     from_code,
-)
-from rayqueue.format.batch_header import NO_PRODUCER
-from rayqueue.format.schema.schema_changes import SchemaCheck
-from rayqueue.net.framing import Buffer, negotiate_version
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
-from rayqueue.protocol.controller import INIT_PRODUCER_ID, TopicInfo
-from rayqueue.protocol.replica import (
-    MAX_DECOMPRESSED_REQUEST_BYTES,
-    NOTICE_CORRELATION_ID,
-    PRODUCE,
-    ProduceBatch,
-    ProduceRequest,
-    ProduceResponse,
-    ProduceResult,
 )
 
 log = logging.getLogger("rayqueue.producer")

@@ -13,9 +13,6 @@ from typing import Any, NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._excerpts import quoted
-from rayqueue._internal.clock import wall_ms
-from rayqueue._internal.commands import advised
 from rayqueue.client.conversion.large_inputs import MAX_PART_BYTES
 from rayqueue.client.conversion.name_changes import convert_by_name, outdated_names
 from rayqueue.client.conversion.rows import RowValidator, TypedValue, to_columns
@@ -25,26 +22,29 @@ from rayqueue.client.conversion.time_zones import UNKNOWN_ORIGIN, TimeOrigin
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.producer.expiry import age_limit_ms
 from rayqueue.client.producer.partitioner import Partitioner
-from rayqueue.config.clients import ProducerConfig
-from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.format.batch_header import HAS_KEYS, BatchLayout
-from rayqueue.format.codec import (
+from rayqueue.common.config.clients import ProducerConfig
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.batch_header import HAS_KEYS, BatchLayout
+from rayqueue.common.format.codec import (
     NAME as CODEC_NAME,
     SMALL_BATCH_BYTES,
     SMALL_BATCH_RECORDS,
     RecordBuffer,
     write_buffers,
 )
-from rayqueue.format.codec.plain import TableCopier
-from rayqueue.format.codec.types import USUAL_TIMESTAMPS, Table, read_table
-from rayqueue.format.log.record_rules import accepted_timestamps, check_records, check_summary
-from rayqueue.format.schema.column_types import boolean_array
-from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory, reassigned_names, timestamp_position
-from rayqueue.format.schema.schema_changes import SchemaCheck
-from rayqueue.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
-from rayqueue.net.framing import SMALL_FRAME_BYTES
-from rayqueue.protocol.controller import TopicInfo
+from rayqueue.common.format.codec.plain import TableCopier
+from rayqueue.common.format.codec.types import USUAL_TIMESTAMPS, Table, read_table
+from rayqueue.common.format.log.record_rules import accepted_timestamps, check_records, check_summary
+from rayqueue.common.format.schema.column_types import boolean_array
+from rayqueue.common.format.schema.log_schema import LogSchema, SchemaHistory, reassigned_names, timestamp_position
+from rayqueue.common.format.schema.schema_changes import SchemaCheck
+from rayqueue.common.format.schema.schemas import MAX_TIMESTAMP_MS, MIN_TIMESTAMP_MS
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.common.text.excerpts import quoted
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.common.util.commands import advised
+from rayqueue.errors import RayQueueError, SchemaMismatch, UnknownTopicOrPartition
 
 # The schema version, the `server_limits` and the `record_settings` of a topic decide whether it accepts a record.
 Rules = tuple[int, dict[str, int], TopicConfig]

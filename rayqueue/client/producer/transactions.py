@@ -27,7 +27,21 @@ from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Operation, ScheduledTask
 from rayqueue.client.producer.idempotence import FixedIdentity
 from rayqueue.client.producer.sender import Sender
-from rayqueue.config.clients import ProducerConfig
+from rayqueue.common.config.clients import ProducerConfig
+from rayqueue.common.protocol.groups import CommittedOffset
+from rayqueue.common.protocol.transactions import (
+    ADD_WRITER,
+    END_TRANSACTION,
+    INIT_TRANSACTIONS,
+    RENEW_TRANSACTION,
+    TRANSACTIONAL_COMMIT,
+    AddWriterRequest,
+    EndTransactionRequest,
+    InitTransactionsRequest,
+    ProducerIdAndEpoch,
+    RenewTransactionRequest,
+    TransactionalCommitRequest,
+)
 from rayqueue.errors import (
     CommitOutcomeUnknown,
     CommitTimeout,
@@ -41,20 +55,6 @@ from rayqueue.errors import (
     TransactionAbortable,
     TransactionAborted,
     check_code,
-)
-from rayqueue.protocol.groups import CommittedOffset
-from rayqueue.protocol.transactions import (
-    ADD_WRITER,
-    END_TRANSACTION,
-    INIT_TRANSACTIONS,
-    RENEW_TRANSACTION,
-    TRANSACTIONAL_COMMIT,
-    AddWriterRequest,
-    EndTransactionRequest,
-    InitTransactionsRequest,
-    ProducerIdAndEpoch,
-    RenewTransactionRequest,
-    TransactionalCommitRequest,
 )
 from rayqueue.types import ConsumerGroupMetadata
 

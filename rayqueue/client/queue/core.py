@@ -39,7 +39,31 @@ from rayqueue.client.share.core import decode_acquired
 from rayqueue.client.share.fetcher import MAX_WAIT_S, Demand, ShareFetcher
 from rayqueue.client.share.leaders import LeaderClient
 from rayqueue.client.share.pool import ConnectionPool
-from rayqueue.config.names import dead_letter_queue_name
+from rayqueue.common.config.names import dead_letter_queue_name
+from rayqueue.common.format.batch_header import SEQUENCE_MODULUS
+from rayqueue.common.format.codec import write_message
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.controller import (
+    DELETE_TOPICS,
+    INIT_PRODUCER_ID,
+    OPEN_QUEUE,
+    OpenQueueRequest,
+    TopicInfo,
+)
+from rayqueue.common.protocol.dead_letters import Failure, RecordContent, build_dead_letter
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest, ProduceResponse
+from rayqueue.common.protocol.share import (
+    PURGE_QUEUE,
+    QUEUE_SIZE,
+    Acknowledgement,
+    AcknowledgeType,
+    PurgeQueueRequest,
+    QueueSizeRequest,
+    QueueSizeResponse,
+    Withheld,
+)
 from rayqueue.errors import (
     DeliveryTimeout,
     InvalidRecordState,
@@ -52,30 +76,6 @@ from rayqueue.errors import (
     UnsupportedVersion,
     check_code,
     from_code,
-)
-from rayqueue.format.batch_header import SEQUENCE_MODULUS
-from rayqueue.format.codec import write_message
-from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import (
-    DELETE_TOPICS,
-    INIT_PRODUCER_ID,
-    OPEN_QUEUE,
-    OpenQueueRequest,
-    TopicInfo,
-)
-from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.replica import PRODUCE, ProduceBatch, ProduceRequest, ProduceResponse
-from rayqueue.protocol.share import (
-    PURGE_QUEUE,
-    QUEUE_SIZE,
-    Acknowledgement,
-    AcknowledgeType,
-    PurgeQueueRequest,
-    QueueSizeRequest,
-    QueueSizeResponse,
-    Withheld,
 )
 
 # The time for which a call without a timeout retries while the cluster is unavailable. Waiting for an item or for room

@@ -29,9 +29,6 @@ from typing import Any, Self, TypeVar, overload
 
 from msgspec.structs import replace
 
-from rayqueue._excerpts import excerpt, quoted
-from rayqueue._internal.clock import monotonic_s
-from rayqueue._internal.interrupts import InterruptSafeLock, is_exit_on_signal
 from rayqueue.client.admin.queues import open_queue_request
 from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.consumer.message import Message
@@ -45,17 +42,29 @@ from rayqueue.client.queue.item_formats import item_format
 from rayqueue.client.queue.optional_ray import Empty, Full, ReferencedObjects, is_connected_to_ray
 from rayqueue.client.queue.pickling import IncompatibleItem
 from rayqueue.client.share.pool import ConnectionPool
-from rayqueue.config.clients import AdminConfig
-from rayqueue.config.environment import with_environment, without_environment
-from rayqueue.config.group import MAX_DELAY_MS
-from rayqueue.config.names import (
+from rayqueue.common.config.clients import AdminConfig
+from rayqueue.common.config.environment import with_environment, without_environment
+from rayqueue.common.config.group import MAX_DELAY_MS
+from rayqueue.common.config.names import (
     UNNAMED_QUEUE_PREFIX,
     check_no_address,
     dead_letter_queue_name,
     is_generated_queue_name,
 )
-from rayqueue.config.settings import INT32_MAX
-from rayqueue.config.topic import DEFAULT_ITEM_FORMAT
+from rayqueue.common.config.settings import INT32_MAX
+from rayqueue.common.config.topic import DEFAULT_ITEM_FORMAT
+from rayqueue.common.protocol.controller import OpenQueueRequest
+from rayqueue.common.protocol.dead_letters import Headers, error_report, error_text, read_error
+from rayqueue.common.protocol.share import (
+    RETRY_DELAY,
+    Acknowledgement,
+    AcknowledgeType,
+    QueueSizeResponse,
+    Withheld,
+)
+from rayqueue.common.text.excerpts import excerpt, quoted
+from rayqueue.common.util.clock import monotonic_s
+from rayqueue.common.util.interrupts import InterruptSafeLock, is_exit_on_signal
 from rayqueue.errors import (
     ClusterRolledBack,
     InvalidRecordState,
@@ -64,15 +73,6 @@ from rayqueue.errors import (
     RayQueueError,
     RequestTimeout,
     SerializationError,
-)
-from rayqueue.protocol.controller import OpenQueueRequest
-from rayqueue.protocol.dead_letters import Headers, error_report, error_text, read_error
-from rayqueue.protocol.share import (
-    RETRY_DELAY,
-    Acknowledgement,
-    AcknowledgeType,
-    QueueSizeResponse,
-    Withheld,
 )
 from rayqueue.types import Duration
 

@@ -10,13 +10,13 @@ import logging
 from collections import Counter, defaultdict
 from functools import partial
 
-from rayqueue._internal.backoff import doubled
 from rayqueue.client.network.client import NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, ScheduledTask
+from rayqueue.common.protocol.controller import METADATA, Endpoint, MetadataRequest, TopicFilter
+from rayqueue.common.protocol.share import HOLD_QUEUES, HoldQueuesRequest, HoldQueuesResponse
+from rayqueue.common.util.backoff import doubled
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.controller import METADATA, Endpoint, MetadataRequest, TopicFilter
-from rayqueue.protocol.share import HOLD_QUEUES, HoldQueuesRequest, HoldQueuesResponse
 
 log = logging.getLogger("rayqueue.queue")
 

@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rayqueue._excerpts import quoted
 from rayqueue.client.conversion.json_encoding import encode_json
 from rayqueue.client.queue.item_size import check_item_size
 from rayqueue.client.queue.optional_ray import ReferencedObjects
 from rayqueue.client.queue.pickling import pickle_item, unpickle
+from rayqueue.common.text.excerpts import quoted
 from rayqueue.errors import ConfigError, SerializationError
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import io
 from collections.abc import Buffer
 
+from rayqueue.common.protocol.controller import MAX_QUEUE_ITEM_BYTES
 from rayqueue.errors import RecordTooLarge
-from rayqueue.protocol.controller import MAX_QUEUE_ITEM_BYTES
 
 # The margin is for the serialized form of a 64 MiB object.
 _MAX_SERIALIZED_BYTES = MAX_QUEUE_ITEM_BYTES + (64 << 10)

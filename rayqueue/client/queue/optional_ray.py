@@ -18,9 +18,9 @@ import sys
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
 
-from rayqueue._internal.dependencies import PANDAS, RAY, Dependency, Package
+from rayqueue.common.protocol.dead_letters import error_text
+from rayqueue.common.util.dependencies import PANDAS, RAY, Dependency, Package
 from rayqueue.errors import MissingDependency, RequestTimeout, SerializationError
-from rayqueue.protocol.dead_letters import error_text
 
 __all__ = ["Empty", "Full"]
 

@@ -21,7 +21,6 @@ import io
 import operator
 import pickle
 import pickletools
-import pkgutil
 import sys
 import types
 import weakref
@@ -43,8 +42,9 @@ from rayqueue.client.queue.optional_ray import (
     new_object_ref,
     require_package_of,
 )
+from rayqueue.client.stored_paths import StoredUnpickler
+from rayqueue.common.protocol.dead_letters import error_text
 from rayqueue.errors import MissingDependency, RecordTooLarge, SerializationError
-from rayqueue.protocol.dead_letters import error_text
 
 _CLOUDPICKLE_COPIES = ("ray.cloudpickle", "cloudpickle")
 # A child of `multiprocessing` can import the main script under the second name.
@@ -139,35 +139,13 @@ def unpickle(data: bytes | None) -> Any:
         raise IncompatibleItem(error_text(error)) from error
 
 
-# Stored items name these public objects by other modules. Each value is the module that defines the object.
-_MOVED = {
-    ("rayqueue.client.share.async_queue", "Queue"): "rayqueue.aio.queue",
-    ("rayqueue.client.share.queue_handle", "QueueHandle"): "rayqueue.client.queue.handle",
-    ("rayqueue.stage.status", "StageStatus"): "rayqueue.health.stages",
-    ("rayqueue.stage.supervisor_handle", "SupervisorName"): "rayqueue.stage.control.supervisor_handle",
-    ("rayqueue.data.datasink", "write_topic"): "rayqueue.data.datasets",
-    ("rayqueue.data.datasource", "read_topic"): "rayqueue.data.datasets",
-} | {
-    ("rayqueue.format.schema_changes", name): "rayqueue.format.schema.schema_changes"
-    for name in ("AddField", "DropField", "MakeOptional", "RenameField", "ReorderFields", "WidenField")
-}
-
-
-def _resolve_name(path: str) -> Any:
-    """Replaces `pkgutil.resolve_name`, which an item can call as with "rayqueue.stage.status:StageStatus"."""
-    module, colon, name = path.partition(":")
-    return pkgutil.resolve_name(_MOVED.get((module, name), module) + colon + name)
-
-
-class _Unpickler(pickle.Unpickler):
+class _Unpickler(StoredUnpickler):
     """Replaces the two steps in which cloudpickle creates an empty class and then sets its attributes."""
 
     def find_class(self, module: str, name: str) -> Any:
-        if (module, name) == ("pkgutil", "resolve_name"):
-            return _resolve_name
         copy = next((copy for copy in _CLOUDPICKLE_COPIES if f"{module}.".startswith(f"{copy}.")), None)
         if copy is None:
-            return super().find_class(_MOVED.get((module, name), module), name)
+            return super().find_class(module, name)
         if cloudpickle is None:
             raise ModuleNotFoundError("No module named 'cloudpickle'", name="cloudpickle")
         if name == "_builtin_type":

@@ -18,10 +18,9 @@ from operator import itemgetter
 from rayqueue.client.network.client import DirectCall
 from rayqueue.client.network.scheduler import Future, ScheduledTask, Timer
 from rayqueue.client.share.leaders import LeaderClient
-from rayqueue.errors import RayQueueError, from_code
-from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.share import (
+from rayqueue.common.protocol.api import MAX_SHORT_LIST
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.share import (
     CLOSING_DELAY,
     MAX_ACKNOWLEDGEMENTS,
     SHARE_ACKNOWLEDGE,
@@ -31,6 +30,7 @@ from rayqueue.protocol.share import (
     ShareAcknowledgeRequest,
     ShareAcknowledgeResponse,
 )
+from rayqueue.errors import RayQueueError, from_code
 
 log = logging.getLogger("rayqueue.consumer")
 

@@ -30,8 +30,19 @@ from rayqueue.client.network.scheduler import Future, ScheduledTask, TaskSchedul
 from rayqueue.client.share.acknowledgements import runs
 from rayqueue.client.share.fetcher import AcquiredBatches, Demand, ShareFetcher
 from rayqueue.client.share.leaders import LeaderClient
-from rayqueue.config.clients import ShareConsumerConfig
-from rayqueue.config.settings import INT32_MAX
+from rayqueue.common.config.clients import ShareConsumerConfig
+from rayqueue.common.config.settings import INT32_MAX
+from rayqueue.common.format.schema.log_schema import UNTYPED_SCHEMA, MetadataColumns
+from rayqueue.common.format.schema.schemas import metadata_column
+from rayqueue.common.protocol.api import MAX_NAME_CHARACTERS
+from rayqueue.common.protocol.dead_letters import error_report, error_text
+from rayqueue.common.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, GroupPartition
+from rayqueue.common.protocol.share import (
+    SHARE_HEARTBEAT,
+    Acknowledgement,
+    AcknowledgeType,
+    ShareHeartbeatRequest,
+)
 from rayqueue.errors import (
     AuthenticationError,
     AuthorizationError,
@@ -47,17 +58,6 @@ from rayqueue.errors import (
     UndecodableValue,
     UnknownMember,
     Wakeup,
-)
-from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA, MetadataColumns
-from rayqueue.format.schema.schemas import metadata_column
-from rayqueue.protocol.api import MAX_NAME_CHARACTERS
-from rayqueue.protocol.dead_letters import error_report, error_text
-from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, GroupPartition
-from rayqueue.protocol.share import (
-    SHARE_HEARTBEAT,
-    Acknowledgement,
-    AcknowledgeType,
-    ShareHeartbeatRequest,
 )
 
 if TYPE_CHECKING:

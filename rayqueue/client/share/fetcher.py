@@ -27,11 +27,10 @@ from rayqueue.client.network.scheduler import Future, ScheduledTask, Semaphore
 from rayqueue.client.share.acknowledgements import AcknowledgementSender
 from rayqueue.client.share.leaders import LeaderClient, deleted_error, no_leader_error
 from rayqueue.client.share.pool import CROWDED_REQUESTS
-from rayqueue.errors import RayQueueError, RequestTimeout, from_code
-from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
-from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.groups import GroupPartition, new_member_id
-from rayqueue.protocol.share import (
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.common.protocol.controller import Endpoint
+from rayqueue.common.protocol.groups import GroupPartition, new_member_id
+from rayqueue.common.protocol.share import (
     CANCEL_SHARE_FETCH,
     SHARE_FETCH,
     Acknowledgement,
@@ -41,6 +40,7 @@ from rayqueue.protocol.share import (
     ShareFetchResponse,
     Withheld,
 )
+from rayqueue.errors import RayQueueError, RequestTimeout, from_code
 
 log = logging.getLogger("rayqueue.consumer")
 

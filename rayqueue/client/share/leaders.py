@@ -13,11 +13,11 @@ from rayqueue.client.network.client import Channel, DirectCall, NodeConnection, 
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Future, Timer
 from rayqueue.client.share.pool import ConnectionPool, Lane
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.protocol.api import Api, Response
+from rayqueue.common.protocol.controller import Endpoint, TopicInfo
+from rayqueue.common.protocol.groups import GroupPartition
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, RequestTimeout, UnknownTopicOrPartition
-from rayqueue.net.framing import Buffer
-from rayqueue.protocol.api import Api, Response
-from rayqueue.protocol.controller import Endpoint, TopicInfo
-from rayqueue.protocol.groups import GroupPartition
 
 CHECK_INTERVAL_S = 0.5
 # A leader can wait this long for the share coordinator before it responds.

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from rayqueue.client.network.client import Channel, NetworkClient, NodeConnection
-from rayqueue.protocol.controller import Endpoint
+from rayqueue.common.protocol.controller import Endpoint
 
 # The leader's limit for the share sessions of one connection.
 MAX_SESSIONS = 16

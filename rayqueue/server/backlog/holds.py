@@ -18,16 +18,16 @@ from collections.abc import Awaitable, Callable
 from typing import Any
 from weakref import WeakValueDictionary
 
-from rayqueue._internal.retry_log import RetryLog
+from rayqueue.common.metadata import salvage
+from rayqueue.common.metadata.records import RetentionHoldRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.api import Api
+from rayqueue.common.protocol.backlog import ADVANCE_HOLD, RESET_HOLD, AdvanceHoldRequest, ResetHoldRequest
+from rayqueue.common.protocol.controller import METADATA, MetadataRequest
+from rayqueue.common.protocol.groups import DeleteGroupRequest
+from rayqueue.common.protocol.stages import UpdateStageRequest
+from rayqueue.common.util.retry_log import RetryLog
 from rayqueue.errors import NotGroupCoordinator, RayQueueError, UnknownTopicOrPartition
-from rayqueue.metadata import salvage
-from rayqueue.metadata.records import RetentionHoldRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.backlog import ADVANCE_HOLD, RESET_HOLD, AdvanceHoldRequest, ResetHoldRequest
-from rayqueue.protocol.controller import METADATA, MetadataRequest
-from rayqueue.protocol.groups import DeleteGroupRequest
-from rayqueue.protocol.stages import UpdateStageRequest
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime
 from rayqueue.server.groups import stages
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard

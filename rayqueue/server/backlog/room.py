@@ -16,9 +16,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
-from rayqueue.metadata.records import PartitionRecord, RetentionHoldRecord
-from rayqueue.metadata.state import ClusterState, Topic
-from rayqueue.protocol.backlog import UNLIMITED, BacklogResult, HeldExcess, Room, RoomWait
+from rayqueue.common.metadata.records import PartitionRecord, RetentionHoldRecord
+from rayqueue.common.metadata.state import ClusterState, Topic
+from rayqueue.common.protocol.backlog import UNLIMITED, BacklogResult, HeldExcess, Room, RoomWait
 
 # A source gets this fraction of a disk's room at once, because other sources and brokers can use the same disk.
 DISK_SHARE = 0.25

@@ -13,24 +13,24 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from rayqueue.errors import NotGroupCoordinator, NotLeaderOrFollower, RayQueueError
-from rayqueue.metadata.records import PartitionRecord, RetentionHoldRecord
-from rayqueue.metadata.state import Topic
-from rayqueue.protocol import backlog as rpc
-from rayqueue.protocol.groups import (
+from rayqueue.common.metadata.records import PartitionRecord, RetentionHoldRecord
+from rayqueue.common.metadata.state import Topic
+from rayqueue.common.protocol import backlog as rpc
+from rayqueue.common.protocol.groups import (
     DESCRIBE_GROUP,
     OFFSET_FETCH,
     DescribeGroupRequest,
     DescribeGroupResponse,
     OffsetFetchRequest,
 )
-from rayqueue.protocol.stages import SUPERVISOR_TIMEOUT_MS
+from rayqueue.common.protocol.stages import SUPERVISOR_TIMEOUT_MS
+from rayqueue.errors import NotGroupCoordinator, NotLeaderOrFollower, RayQueueError
 from rayqueue.server.backlog import room
+from rayqueue.server.cluster.peers import PeerConnections
+from rayqueue.server.cluster.process import ServerProcess
+from rayqueue.server.cluster.shard_client import CoordinatorCaller
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime
 from rayqueue.server.groups.coordinator import GroupCoordinatorShard
-from rayqueue.server.peers import PeerConnections
-from rayqueue.server.process import ServerProcess
-from rayqueue.server.shard_client import CoordinatorCaller
 
 log = logging.getLogger(__name__)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from rayqueue.format.tiered.store import ObjectStore
+from rayqueue.common.format.tiered.store import ObjectStore
 
 # By default, the rules of S3 leave smaller objects in their storage class.
 MIN_ARCHIVED_BYTES = 128 << 10

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pyarrow as pa
 
+from rayqueue.common.format.backup import MAX_COMPRESSED_SLICE_BYTES, SLICE_HEADER
+from rayqueue.common.format.batch_header import ENTRY_SIZE
 from rayqueue.errors import StorageError
-from rayqueue.format.backup import MAX_COMPRESSED_SLICE_BYTES, SLICE_HEADER
-from rayqueue.format.batch_header import ENTRY_SIZE
 from rayqueue.server.storage.compression import MAX_SIZE_SHARE, SMALL_BATCH_BYTES
 
 

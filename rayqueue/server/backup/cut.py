@@ -8,13 +8,13 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, Protocol
 
+from rayqueue.common.format.backup import BackupStore, Counters, PartitionKey
+from rayqueue.common.metadata import records
+from rayqueue.common.metadata.records import PartitionRecord, Record, ReplicaActorRecord
+from rayqueue.common.metadata.state import ClusterState, MetadataImage
+from rayqueue.common.protocol import backup as rpc
+from rayqueue.common.protocol.api import Api
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError, RequestTimeout
-from rayqueue.format.backup import BackupStore, Counters, PartitionKey
-from rayqueue.metadata import records
-from rayqueue.metadata.records import PartitionRecord, Record, ReplicaActorRecord
-from rayqueue.metadata.state import ClusterState, MetadataImage
-from rayqueue.protocol import backup as rpc
-from rayqueue.protocol.api import Api
 
 log = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from rayqueue.common.metadata.state import ClusterState
 from rayqueue.errors import RayQueueError
-from rayqueue.metadata.state import ClusterState
 from rayqueue.server.backup.cut import BackupServices
 from rayqueue.server.backup.ownership import LISTING_INTERVAL_MS
 from rayqueue.server.backup.tiered import history_problems

@@ -7,9 +7,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
+from rayqueue.common.format.backup import Backup, BackupEntry, BackupStore, Extent, count_batches, extents_by_object
+from rayqueue.common.format.tiered.retries import StorePool, is_unavailable, lacks_credentials
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteStorageError
-from rayqueue.format.backup import Backup, BackupEntry, BackupStore, Extent, count_batches, extents_by_object
-from rayqueue.format.tiered.retries import StorePool, is_unavailable, lacks_credentials
 from rayqueue.server.backup.pieces import missing_ranges
 from rayqueue.server.backup.relocation import state_to_verify
 from rayqueue.server.backup.restore import ChosenBackup, previous_entry

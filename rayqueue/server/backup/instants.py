@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Sequence
 
 from msgspec import UNSET
 
-from rayqueue.format.backup import Backup, BackupEntry, History, sequence_of
+from rayqueue.common.format.backup import Backup, BackupEntry, History, sequence_of
 
 HOUR_MS = 3_600_000
 # This many of an hour's first and last deletions keep an instant, and as many of its requests. An application with

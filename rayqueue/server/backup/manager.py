@@ -18,8 +18,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.condition import Condition
+from rayqueue.common.format.backup import BackupIndex, PartitionKey
+from rayqueue.common.format.tiered.retries import is_rejected
+from rayqueue.common.metadata.records import ActorKey, BackupRecord, ReplicaActorRecord
+from rayqueue.common.protocol import backup as rpc
+from rayqueue.common.protocol.health import BackupReport
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.condition import Condition
 from rayqueue.errors import (
     ClusterMismatch,
     ConfigError,
@@ -31,11 +36,6 @@ from rayqueue.errors import (
     RequestTimeout,
     UnsupportedVersion,
 )
-from rayqueue.format.backup import BackupIndex, PartitionKey
-from rayqueue.format.tiered.retries import is_rejected
-from rayqueue.metadata.records import ActorKey, BackupRecord, ReplicaActorRecord
-from rayqueue.protocol import backup as rpc
-from rayqueue.protocol.health import BackupReport
 from rayqueue.server.backup import pieces
 from rayqueue.server.backup.cut import BackupServices, Cut, CutTaker, gather_all
 from rayqueue.server.backup.history_check import HistoryCheck

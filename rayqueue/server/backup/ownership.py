@@ -15,16 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.errors import (
-    ClusterMismatch,
-    ConfigError,
-    CorruptRemoteObject,
-    RayQueueError,
-    RemoteLogFenced,
-    RemoteStorageError,
-    StorageError,
-)
-from rayqueue.format.backup import (
+from rayqueue.common.format.backup import (
     RETAINED_BACKUPS,
     Backup,
     BackupEntry,
@@ -35,10 +26,19 @@ from rayqueue.format.backup import (
     object_name,
     request_key,
 )
-from rayqueue.format.tiered.manifests import KEPT_ENTRIES
-from rayqueue.format.tiered.retries import is_archived
-from rayqueue.metadata.records import BackupRecord, OlderInstantsRecord, TopicRecord, decode_record
-from rayqueue.metadata.state import ClusterState
+from rayqueue.common.format.tiered.manifests import KEPT_ENTRIES
+from rayqueue.common.format.tiered.retries import is_archived
+from rayqueue.common.metadata.records import BackupRecord, OlderInstantsRecord, TopicRecord, decode_record
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.errors import (
+    ClusterMismatch,
+    ConfigError,
+    CorruptRemoteObject,
+    RayQueueError,
+    RemoteLogFenced,
+    RemoteStorageError,
+    StorageError,
+)
 from rayqueue.server.backup.archive import read_oldest
 from rayqueue.server.backup.cut import BackupServices, Cut, gather_all
 from rayqueue.server.backup.instants import ObjectUsers, count_recent, retain

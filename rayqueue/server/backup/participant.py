@@ -17,15 +17,23 @@ from typing import NamedTuple
 
 import google_crc32c
 
+from rayqueue.common.format import codec
+from rayqueue.common.format.backup import (
+    SLICE_HEADER,
+    BackupStore,
+    Extent,
+    PartitionKey,
+    Piece,
+    SegmentTimes,
+    object_name,
+)
+from rayqueue.common.format.batch_header import ENTRY_SIZE, entry_at
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.format.tiered.manifests import check_marker
+from rayqueue.common.format.tiered.store import DirectoryStore
+from rayqueue.common.protocol import backup as rpc
+from rayqueue.common.protocol.api import Empty
 from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotLeaderOrFollower, RequestTimeout, StorageError
-from rayqueue.format import codec
-from rayqueue.format.backup import SLICE_HEADER, BackupStore, Extent, PartitionKey, Piece, SegmentTimes, object_name
-from rayqueue.format.batch_header import ENTRY_SIZE, entry_at
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.format.tiered.manifests import check_marker
-from rayqueue.format.tiered.store import DirectoryStore
-from rayqueue.protocol import backup as rpc
-from rayqueue.protocol.api import Empty
 from rayqueue.server.backup.compression import pack_slice
 from rayqueue.server.backup.cut import gather_all
 from rayqueue.server.network.server import Server

@@ -15,10 +15,10 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from rayqueue.config.names import TRANSACTION_STATE_TOPIC
-from rayqueue.format.backup import PartitionKey, Piece, StoredLog, extents_by_object
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.backup import HeldLog, UploadResponse, WantedLog
+from rayqueue.common.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.common.format.backup import PartitionKey, Piece, StoredLog, extents_by_object
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.backup import HeldLog, UploadResponse, WantedLog
 
 # The last pieces of a log are merged when they have this many times the size of the first one among them. A byte is
 # therefore uploaded once for each such factor between its first piece and `FULL_PIECE_BYTES`.

@@ -16,14 +16,20 @@ import secrets
 
 from msgspec.structs import replace
 
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.iceberg import catalog_location
-from rayqueue.config.names import split_topic_uri
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.iceberg import catalog_location
+from rayqueue.common.config.names import split_topic_uri
+from rayqueue.common.format.tiered.manifests import topic_directories
+from rayqueue.common.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
+from rayqueue.common.metadata.records import (
+    RemoteDeletionRecord,
+    RemoteLogRecord,
+    RestoreRecord,
+    decode_record,
+    encode_record,
+)
+from rayqueue.common.metadata.state import ClusterState
 from rayqueue.errors import ConfigError, StorageError
-from rayqueue.format.tiered.manifests import topic_directories
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
-from rayqueue.metadata.records import RemoteDeletionRecord, RemoteLogRecord, RestoreRecord, decode_record, encode_record
-from rayqueue.metadata.state import ClusterState
 from rayqueue.server.backup.restore import ChosenBackup
 
 log = logging.getLogger(__name__)

@@ -16,13 +16,9 @@ from operator import attrgetter
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from rayqueue._internal.clock import iso_text, utc_text
-from rayqueue._internal.files import storage_errors
-from rayqueue._passwords import without_secrets
-from rayqueue.config.broker import DEFAULT_REPLICAS_MAX
-from rayqueue.config.names import is_topic_name
-from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteLogFenced
-from rayqueue.format.backup import (
+from rayqueue.common.config.broker import DEFAULT_REPLICAS_MAX
+from rayqueue.common.config.names import is_topic_name
+from rayqueue.common.format.backup import (
     BackupEntry,
     BackupIndex,
     BackupStore,
@@ -33,11 +29,11 @@ from rayqueue.format.backup import (
     batches_of,
     slices_of,
 )
-from rayqueue.format.batch_header import entry_at
-from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log.batches import gap_batch, is_gap
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing
-from rayqueue.metadata.records import (
+from rayqueue.common.format.batch_header import entry_at
+from rayqueue.common.format.ipc import LogBatch
+from rayqueue.common.format.log.batches import gap_batch, is_gap
+from rayqueue.common.format.tiered.store import ObjectExists, ObjectMissing
+from rayqueue.common.metadata.records import (
     NEW_TOPICS,
     BackupRecord,
     BrokerFencingRecord,
@@ -54,8 +50,12 @@ from rayqueue.metadata.records import (
     SettingsRecord,
     decode_record,
 )
-from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, MetadataImage
-from rayqueue.protocol.features import THIS_RELEASE
+from rayqueue.common.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, MetadataImage
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.text.passwords import without_secrets
+from rayqueue.common.util.clock import iso_text, utc_text
+from rayqueue.common.util.files import storage_errors
+from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteLogFenced
 from rayqueue.server.controller.placement import ReplicaPlacer
 from rayqueue.server.controller.recovery import PRODUCER_ID_GAP
 from rayqueue.server.controller.settings import BACKUP_URI, RestoreMode, StartSettings, plan_start

@@ -13,13 +13,10 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from rayqueue._internal.clock import wall_ms
-from rayqueue._internal.commands import advised
-from rayqueue.config.names import split_topic_uri
-from rayqueue.errors import CorruptRemoteObject, RemoteStorageError, StorageError, UnsupportedVersion
-from rayqueue.format.backup import BackupIndex, BackupStore, PartitionKey
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.tiered.manifests import (
+from rayqueue.common.config.names import split_topic_uri
+from rayqueue.common.format.backup import BackupIndex, BackupStore, PartitionKey
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.format.tiered.manifests import (
     UNDONE_PARTITION_EPOCH,
     DataFile,
     Manifest,
@@ -31,10 +28,10 @@ from rayqueue.format.tiered.manifests import (
     parse_data_file_name,
     topic_directories,
 )
-from rayqueue.format.tiered.parquet_files import FileReader
-from rayqueue.format.tiered.retries import StorePool, is_archived
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
-from rayqueue.metadata.records import (
+from rayqueue.common.format.tiered.parquet_files import FileReader
+from rayqueue.common.format.tiered.retries import StorePool, is_archived
+from rayqueue.common.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
+from rayqueue.common.metadata.records import (
     FIRST_GENERATION,
     NO_GENERATION,
     AbandonedTopic,
@@ -48,7 +45,10 @@ from rayqueue.metadata.records import (
     Rewind,
     decode_record,
 )
-from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState, Topic
+from rayqueue.common.metadata.state import ICEBERG_ENABLE, ClusterState, Topic
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.common.util.commands import advised
+from rayqueue.errors import CorruptRemoteObject, RemoteStorageError, StorageError, UnsupportedVersion
 from rayqueue.server.backup.archive import read_oldest
 from rayqueue.server.backup.relocation import reserve_store, with_original_locations
 from rayqueue.server.backup.restore import ChosenBackup, check_claim

@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from rayqueue.errors import BrokerNotAvailable, RemoteLogFenced
-from rayqueue.metadata.records import (
+from rayqueue.common.metadata.records import (
     NEW_TOPICS,
     BackupRecord,
     ClusterSizeRecord,
@@ -18,8 +17,9 @@ from rayqueue.metadata.records import (
     RemotePointerRecord,
     SettingsRecord,
 )
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.api import Empty
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.api import Empty
+from rayqueue.errors import BrokerNotAvailable, RemoteLogFenced
 from rayqueue.server.controller.result import ControllerResult
 
 

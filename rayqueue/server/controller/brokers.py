@@ -11,9 +11,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, ProcessReplaced
-from rayqueue.metadata.records import (
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.metadata.records import (
     BROKER,
     CONSOLE,
     COORDINATOR,
@@ -34,10 +33,10 @@ from rayqueue.metadata.records import (
     RetireCoordinatorRecord,
     UnregisterCoordinatorRecord,
 )
-from rayqueue.metadata.state import ClusterState, MetadataImage
-from rayqueue.metadata.voter import Voter
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import (
+from rayqueue.common.metadata.state import ClusterState, MetadataImage
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.controller import (
     AllocateProducerIds,
     ControlledShutdownRequest,
     ControlledShutdownResponse,
@@ -49,7 +48,8 @@ from rayqueue.protocol.controller import (
     RegisterGroupActor,
     RegisterReplicaActor,
 )
-from rayqueue.protocol.features import Release
+from rayqueue.common.protocol.features import Release
+from rayqueue.errors import BrokerNotAvailable, ClusterMismatch, ConfigError, ProcessReplaced
 from rayqueue.server.controller import drains, partitions
 from rayqueue.server.controller.result import ControllerResult
 

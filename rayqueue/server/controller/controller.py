@@ -25,15 +25,7 @@ from typing import Any
 
 import msgspec
 
-from rayqueue.errors import (
-    BrokerNotAvailable,
-    ClusterMismatch,
-    ProtocolError,
-    RayQueueError,
-    RecordTooLarge,
-    RequestTimeout,
-)
-from rayqueue.metadata.records import (
+from rayqueue.common.metadata.records import (
     ActorKey,
     BrokerDrainRecord,
     ClusterRecord,
@@ -45,17 +37,25 @@ from rayqueue.metadata.records import (
     SettingsRecord,
     encode_record,
 )
-from rayqueue.metadata.responses import describe_cluster
-from rayqueue.metadata.state import ClusterState, MetadataImage
-from rayqueue.protocol import (
+from rayqueue.common.metadata.responses import describe_cluster
+from rayqueue.common.metadata.state import ClusterState, MetadataImage
+from rayqueue.common.protocol import (
     backlog as backlog_messages,
     controller as messages,
     registry as registry_messages,
     security as security_messages,
     tiering as tiering_messages,
 )
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import ChangeResponse, MetadataRequest
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.controller import ChangeResponse, MetadataRequest
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ClusterMismatch,
+    ProtocolError,
+    RayQueueError,
+    RecordTooLarge,
+    RequestTimeout,
+)
 from rayqueue.server.controller import (
     backup,
     brokers,

@@ -18,8 +18,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import islice
 
-from rayqueue.errors import ConfigError, InvalidReplicationFactor, NotEnoughReplicas
-from rayqueue.metadata.records import (
+from rayqueue.common.metadata.records import (
     BrokerDrainRecord,
     BrokerRecord,
     ClusterSizeRecord,
@@ -27,9 +26,10 @@ from rayqueue.metadata.records import (
     ReassignmentThrottleRecord,
     Record,
 )
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import DrainReason
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.controller import DrainReason
+from rayqueue.errors import ConfigError, InvalidReplicationFactor, NotEnoughReplicas
 from rayqueue.server.controller import partitions
 from rayqueue.server.controller.placement import ReplicaPlacer
 from rayqueue.server.controller.result import ControllerResult

@@ -13,19 +13,19 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.group import GroupConfig
-from rayqueue.errors import UnsupportedVersion
-from rayqueue.metadata.records import (
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.group import GroupConfig
+from rayqueue.common.metadata.records import (
     ClusterRecord,
     ConfigRecord,
     GroupConfigRecord,
     Record,
     SettingsRecord,
 )
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.features import FIRST_LEVEL, Release
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.features import FIRST_LEVEL, Release
+from rayqueue.errors import UnsupportedVersion
 from rayqueue.server.controller.result import ControllerResult
 
 # An error names at most this many processes.

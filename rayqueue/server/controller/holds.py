@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rayqueue.metadata.records import Record, ReleaseHoldRecord, RetentionHoldRecord
-from rayqueue.metadata.state import ClusterState, MetadataImage
-from rayqueue.protocol.backlog import AdvanceHoldRequest, ResetHoldRequest
-from rayqueue.protocol.controller import ChangeResponse
+from rayqueue.common.metadata.records import Record, ReleaseHoldRecord, RetentionHoldRecord
+from rayqueue.common.metadata.state import ClusterState, MetadataImage
+from rayqueue.common.protocol.backlog import AdvanceHoldRequest, ResetHoldRequest
+from rayqueue.common.protocol.controller import ChangeResponse
 from rayqueue.server.controller.result import ControllerResult
 
 

@@ -20,12 +20,12 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from rayqueue.common.metadata.records import decode_record, encode_batch, split_batch
+from rayqueue.common.metadata.state import ClusterState, MetadataImage, ignore_progress
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.protocol.controller import MetadataRequest
+from rayqueue.common.protocol.features import THIS_RELEASE
 from rayqueue.errors import BrokerNotAvailable, CorruptRecord, NotController, RayQueueError, UnsupportedVersion
-from rayqueue.metadata.records import decode_record, encode_batch, split_batch
-from rayqueue.metadata.state import ClusterState, MetadataImage, ignore_progress
-from rayqueue.metadata.voter import Voter
-from rayqueue.protocol.controller import MetadataRequest
-from rayqueue.protocol.features import THIS_RELEASE
 from rayqueue.server.controller import controller as ctl
 from rayqueue.server.controller.controller import Call, Controller, LogMessage, Publish
 from rayqueue.server.controller.planner import UNRESPONSIVE_MS, VOTERS_MAX, voters_wanted

@@ -34,19 +34,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.errors import (
-    ClusterMismatch,
-    ConfigError,
-    FencedLeaderEpoch,
-    InvalidReplicaAssignment,
-    NoReassignmentInProgress,
-    NotEnoughReplicas,
-    NotLeaderOrFollower,
-    ProtocolError,
-    RayQueueError,
-    UnknownTopicOrPartition,
-)
-from rayqueue.metadata.records import (
+from rayqueue.common.metadata.records import (
     NO_LEADER,
     ConfigRecord,
     DamageRecord,
@@ -56,9 +44,9 @@ from rayqueue.metadata.records import (
     UncleanReplica,
     can_repair_from,
 )
-from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, effective_configs
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.controller import (
+from rayqueue.common.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, effective_configs
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.controller import (
     AlterPartition,
     AlterPartitionsRequest,
     AlterPartitionsResponse,
@@ -72,6 +60,18 @@ from rayqueue.protocol.controller import (
     Resignation,
     ResignReason,
     ResignRequest,
+)
+from rayqueue.errors import (
+    ClusterMismatch,
+    ConfigError,
+    FencedLeaderEpoch,
+    InvalidReplicaAssignment,
+    NoReassignmentInProgress,
+    NotEnoughReplicas,
+    NotLeaderOrFollower,
+    ProtocolError,
+    RayQueueError,
+    UnknownTopicOrPartition,
 )
 from rayqueue.server.controller.result import ControllerResult
 

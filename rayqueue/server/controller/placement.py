@@ -21,11 +21,11 @@ from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from rayqueue.common.metadata.placement_counts import Role, Succession, placement_of, topic_kind
+from rayqueue.common.metadata.records import ActorKey, PartitionRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.controller import DrainReason
 from rayqueue.errors import InvalidReplicaAssignment, InvalidReplicationFactor
-from rayqueue.metadata.placement_counts import Role, Succession, placement_of, topic_kind
-from rayqueue.metadata.records import ActorKey, PartitionRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.controller import DrainReason
 
 # If a listener has a first port, broker i listens on that port + i. The other processes add these offsets.
 GROUPS_PORT_OFFSET = 500

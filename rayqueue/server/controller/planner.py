@@ -31,12 +31,12 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import count
 
-from rayqueue.config.broker import NodeKind
+from rayqueue.common.config.broker import NodeKind
+from rayqueue.common.metadata.records import BrokerDrainRecord, BrokerRecord, CoordinatorRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.protocol.controller import DrainReason
 from rayqueue.errors import ConfigError
-from rayqueue.metadata.records import BrokerDrainRecord, BrokerRecord, CoordinatorRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.metadata.voter import Voter
-from rayqueue.protocol.controller import DrainReason
 from rayqueue.server.controller.drains import DrainBroker
 from rayqueue.server.raft.raft import QuorumStatus, RaftConfig
 

@@ -13,14 +13,12 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from rayqueue._internal.commands import advised
-from rayqueue.config.group import DEAD_LETTER_SETTING, MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
-from rayqueue.config.names import INTERNAL_TOPICS, MAX_ID_CHARACTERS, check_topic_name, dead_letter_queue_name
-from rayqueue.config.topic import QUEUE_FORMAT
-from rayqueue.errors import ConfigError, InvalidGroup, InvalidTopic
-from rayqueue.metadata.records import GroupConfigRecord, Record
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.controller import (
+from rayqueue.common.config.group import DEAD_LETTER_SETTING, MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
+from rayqueue.common.config.names import INTERNAL_TOPICS, MAX_ID_CHARACTERS, check_topic_name, dead_letter_queue_name
+from rayqueue.common.config.topic import QUEUE_FORMAT
+from rayqueue.common.metadata.records import GroupConfigRecord, Record
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.controller import (
     MAX_QUEUE_ITEM_BYTES,
     AlterConfigRequest,
     AlterGroupConfigRequest,
@@ -30,6 +28,8 @@ from rayqueue.protocol.controller import (
     OpenQueueRequest,
     TopicSpec,
 )
+from rayqueue.common.util.commands import advised
+from rayqueue.errors import ConfigError, InvalidGroup, InvalidTopic
 from rayqueue.server.controller import topics
 from rayqueue.server.controller.result import ControllerResult
 from rayqueue.server.controller.topics import ControllerContext, TopicCreator

@@ -25,7 +25,7 @@ from itertools import chain
 
 from msgspec.structs import replace
 
-from rayqueue.metadata.records import (
+from rayqueue.common.metadata.records import (
     NO_LEADER,
     BrokerDrainRecord,
     BrokerFencingRecord,
@@ -39,9 +39,9 @@ from rayqueue.metadata.records import (
     decode_record,
     split_batch,
 )
-from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, MetadataImage, effective_configs
-from rayqueue.metadata.voter import Voter
-from rayqueue.protocol.controller import DrainReason
+from rayqueue.common.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, MetadataImage, effective_configs
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.protocol.controller import DrainReason
 from rayqueue.server.controller.partitions import clear_elrs, partition_name
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import RECORDS, Membership, PersistentState, RaftSnapshot

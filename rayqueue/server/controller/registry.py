@@ -12,8 +12,7 @@ from collections.abc import Collection
 
 from msgspec.structs import replace
 
-from rayqueue.errors import SchemaConflict, SchemaInUse, SchemaOperationNotPermitted, SubjectChanged
-from rayqueue.metadata.records import (
+from rayqueue.common.metadata.records import (
     BROKER,
     Record,
     RegistryIdsRecord,
@@ -23,10 +22,10 @@ from rayqueue.metadata.records import (
     SubjectSettingsRecord,
     SubjectVersionRecord,
 )
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol import registry as rpc
-from rayqueue.protocol.controller import ChangeResponse
-from rayqueue.schema_registry.subjects import (
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol import registry as rpc
+from rayqueue.common.protocol.controller import ChangeResponse
+from rayqueue.common.schemas.subjects import (
     ALL_SUBJECTS,
     MAX_ID,
     MAX_SUBJECT_SETTINGS,
@@ -39,6 +38,7 @@ from rayqueue.schema_registry.subjects import (
     SubjectSettings,
     SubjectVersion,
 )
+from rayqueue.errors import SchemaConflict, SchemaInUse, SchemaOperationNotPermitted, SubjectChanged
 from rayqueue.server.controller.result import ControllerResult
 
 _FREE_SPACE = "Delete versions that are not in use permanently"

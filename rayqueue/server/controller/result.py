@@ -6,7 +6,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any
 
-from rayqueue.metadata.records import (
+from rayqueue.common.metadata.records import (
     ActorKey,
     Record,
 )

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-from rayqueue.errors import ConfigError, UserAlreadyExists, UserNotFound
-from rayqueue.metadata.records import AclRecord, QuotaRecord, Record, RemoveUserRecord, UserRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.security import (
+from rayqueue.common.metadata.records import AclRecord, QuotaRecord, Record, RemoveUserRecord, UserRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.security import (
     AclsResponse,
     AlterQuotaRequest,
     AlterUserRequest,
@@ -25,8 +24,9 @@ from rayqueue.protocol.security import (
     UserInfo,
     UsersResponse,
 )
-from rayqueue.security.acls import check_new_acl, check_new_user_name
-from rayqueue.security.quotas import check_limit
+from rayqueue.common.security.acls import check_new_acl, check_new_user_name
+from rayqueue.common.security.quotas import check_limit
+from rayqueue.errors import ConfigError, UserAlreadyExists, UserNotFound
 from rayqueue.server.controller.result import ControllerResult
 
 # Every process keeps all users and ACLs in memory, and a request that lists them is handled in one step.

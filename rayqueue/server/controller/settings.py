@@ -15,21 +15,21 @@ from typing import Literal, get_args
 
 from msgspec.structs import replace
 
-from rayqueue._internal.commands import advised
-from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
-from rayqueue.config.listeners import PORT_MAX
-from rayqueue.config.names import INTERNAL_TOPICS
-from rayqueue.config.protections import weakening_changes
-from rayqueue.errors import ConfigError
-from rayqueue.metadata.records import Record, SettingsRecord
-from rayqueue.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, effective_configs
-from rayqueue.protocol.controller import (
+from rayqueue.common.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.common.config.listeners import PORT_MAX
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.protections import weakening_changes
+from rayqueue.common.metadata.records import Record, SettingsRecord
+from rayqueue.common.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, effective_configs
+from rayqueue.common.protocol.controller import (
     AlterClusterConfigRequest,
     ClusterConfigResponse,
     DescribeClusterConfigRequest,
     TokenSource,
 )
-from rayqueue.protocol.features import THIS_RELEASE
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.util.commands import advised
+from rayqueue.errors import ConfigError
 from rayqueue.server.controller.features import check_records
 from rayqueue.server.controller.partitions import check_min_insync, clear_elrs
 from rayqueue.server.controller.placement import LISTENER_PORT_DISTANCE

@@ -9,8 +9,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rayqueue.errors import FencedLeaderEpoch, TopicAlreadyExists
-from rayqueue.metadata.records import (
+from rayqueue.common.metadata.records import (
     NO_GENERATION,
     NO_LEADER,
     PartitionRecord,
@@ -21,14 +20,15 @@ from rayqueue.metadata.records import (
     RemotePointerRecord,
     SchemaRecord,
 )
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.controller import ChangeResponse, NamedError, RemotePointer, TopicSpec, TopicsResponse
-from rayqueue.protocol.tiering import (
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.controller import ChangeResponse, NamedError, RemotePointer, TopicSpec, TopicsResponse
+from rayqueue.common.protocol.tiering import (
     AttachTopicRequest,
     CommitRemoteLogRequest,
     FinishRemoteDeletionRequest,
     RefreshTopicRequest,
 )
+from rayqueue.errors import FencedLeaderEpoch, TopicAlreadyExists
 from rayqueue.server.controller.partitions import with_next_leader_epoch
 from rayqueue.server.controller.result import ControllerResult
 from rayqueue.server.controller.topics import ControllerContext, TopicCreator, added_partitions, await_leaders

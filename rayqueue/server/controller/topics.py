@@ -18,28 +18,13 @@ from typing import Protocol
 import msgspec
 from msgspec.structs import replace
 
-from rayqueue._internal.commands import advised
-from rayqueue.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
-from rayqueue.config.group import DEAD_LETTER_SETTING
-from rayqueue.config.iceberg import catalog_location, missing_catalog_message, table_name
-from rayqueue.config.names import INTERNAL_TOPICS, check_topic_name
-from rayqueue.config.settings import INT64_MAX
-from rayqueue.config.topic import QUEUE_FORMAT, TopicConfig
-from rayqueue.errors import (
-    BrokerNotAvailable,
-    ConfigError,
-    IncompatibleSchema,
-    InvalidPartitions,
-    InvalidReplicaAssignment,
-    InvalidTopic,
-    RayQueueError,
-    RequestTimeout,
-    SchemaMismatch,
-    TopicAlreadyExists,
-    UnknownSchemaVersion,
-    UnknownTopicOrPartition,
-)
-from rayqueue.format.schema.schema_changes import (
+from rayqueue.common.config.broker import DEFAULT_REPLICAS_MAX, BrokerConfig
+from rayqueue.common.config.group import DEAD_LETTER_SETTING
+from rayqueue.common.config.iceberg import catalog_location, missing_catalog_message, table_name
+from rayqueue.common.config.names import INTERNAL_TOPICS, check_topic_name
+from rayqueue.common.config.settings import INT64_MAX
+from rayqueue.common.config.topic import QUEUE_FORMAT, TopicConfig
+from rayqueue.common.format.schema.schema_changes import (
     MAX_CHANGES,
     MAX_HISTORY_BYTES,
     MAX_SCHEMA_BYTES,
@@ -48,7 +33,7 @@ from rayqueue.format.schema.schema_changes import (
     SchemaDefinition,
     SchemaUpdate,
 )
-from rayqueue.metadata.records import (
+from rayqueue.common.metadata.records import (
     FIRST_GENERATION,
     NEW_TOPICS,
     ActorKey,
@@ -65,9 +50,9 @@ from rayqueue.metadata.records import (
     SettingsRecord,
     TopicRecord,
 )
-from rayqueue.metadata.state import ICEBERG_ENABLE, MIN_INSYNC_REPLICAS, ClusterState, Topic, effective_configs
-from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS
-from rayqueue.protocol.controller import (
+from rayqueue.common.metadata.state import ICEBERG_ENABLE, MIN_INSYNC_REPLICAS, ClusterState, Topic, effective_configs
+from rayqueue.common.protocol.api import MAX_CHANGED_PARTITIONS
+from rayqueue.common.protocol.controller import (
     AlterConfigRequest,
     AlterSchemaRequest,
     CreateInternalTopic,
@@ -80,8 +65,23 @@ from rayqueue.protocol.controller import (
     TopicSpec,
     TopicsResponse,
 )
-from rayqueue.protocol.features import FIRST_LEVEL
-from rayqueue.protocol.tiering import read_only_error
+from rayqueue.common.protocol.features import FIRST_LEVEL
+from rayqueue.common.protocol.tiering import read_only_error
+from rayqueue.common.util.commands import advised
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    ConfigError,
+    IncompatibleSchema,
+    InvalidPartitions,
+    InvalidReplicaAssignment,
+    InvalidTopic,
+    RayQueueError,
+    RequestTimeout,
+    SchemaMismatch,
+    TopicAlreadyExists,
+    UnknownSchemaVersion,
+    UnknownTopicOrPartition,
+)
 from rayqueue.server.controller.brokers import SessionTimeouts
 from rayqueue.server.controller.partitions import check_min_insync, clear_elrs
 from rayqueue.server.controller.placement import ReplicaPlacer

@@ -37,7 +37,15 @@ from typing import NamedTuple
 
 import pyarrow as pa
 
-from rayqueue._internal.condition import Condition
+from rayqueue.common.format.codec import write_message
+from rayqueue.common.format.log.batches import unpack_entries
+from rayqueue.common.format.log.runs import read_runs
+from rayqueue.common.format.schema.log_schema import UNTYPED_SCHEMA
+from rayqueue.common.metadata.records import RestoreRecord
+from rayqueue.common.network.connection import ClientConnection
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.protocol import replica as rpc
+from rayqueue.common.util.condition import Condition
 from rayqueue.errors import (
     CorruptRecord,
     OffsetOutOfRange,
@@ -45,14 +53,6 @@ from rayqueue.errors import (
     RequestTimeout,
     check_code,
 )
-from rayqueue.format.codec import write_message
-from rayqueue.format.log.batches import unpack_entries
-from rayqueue.format.log.runs import read_runs
-from rayqueue.format.schema.log_schema import UNTYPED_SCHEMA
-from rayqueue.metadata.records import RestoreRecord
-from rayqueue.net.connection import ClientConnection
-from rayqueue.net.framing import Buffer
-from rayqueue.protocol import replica as rpc
 from rayqueue.server.coordinator_runtime.records import BARRIER, EncodedRecord, ShardOwner, encoded_size, owner_record
 
 log = logging.getLogger(__name__)

@@ -8,15 +8,15 @@ import uuid
 from collections.abc import Callable, Coroutine
 from typing import Any, NamedTuple, Protocol
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.clock import boot_ms, wall_ms
-from rayqueue._internal.retry_log import RetryLog
-from rayqueue._internal.validation import validate
+from rayqueue.common.metadata.records import PartitionRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.network.connection import Connector
+from rayqueue.common.protocol.groups import shard_of
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.clock import boot_ms, wall_ms
+from rayqueue.common.util.retry_log import RetryLog
+from rayqueue.common.util.validation import validate
 from rayqueue.errors import CorruptRecord, NotGroupCoordinator, RayQueueError, UnsupportedVersion
-from rayqueue.metadata.records import PartitionRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.net.connection import Connector
-from rayqueue.protocol.groups import shard_of
 from rayqueue.server.coordinator_runtime.log import ShardLeader, ShardLog, max_write_bytes
 from rayqueue.server.coordinator_runtime.records import ShardOwner
 from rayqueue.server.coordinator_runtime.shard import (

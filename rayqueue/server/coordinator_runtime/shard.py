@@ -26,8 +26,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
+from rayqueue.common.metadata.records import RestoreRecord
 from rayqueue.errors import NotGroupCoordinator, RayQueueError
-from rayqueue.metadata.records import RestoreRecord
 from rayqueue.server.coordinator_runtime.records import (
     BARRIER,
     RUNTIME_CODEC,

@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from heapq import heapify, heappop, heappush, heapreplace
 from typing import NamedTuple
 
-from rayqueue.protocol.groups import GroupPartition
+from rayqueue.common.protocol.groups import GroupPartition
 
 Replicas = tuple[int, ...]  # Broker ids.
 

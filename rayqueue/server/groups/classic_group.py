@@ -32,18 +32,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.errors import (
-    FencedInstance,
-    GroupMaxSizeReached,
-    IllegalGeneration,
-    InconsistentGroupProtocol,
-    InvalidSessionTimeout,
-    RayQueueError,
-    RebalanceInProgress,
-    RecordTooLarge,
-    UnknownMember,
-)
-from rayqueue.protocol.kafka_groups import (
+from rayqueue.common.protocol.kafka_groups import (
     ClassicHeartbeatRequest,
     JoinedMember,
     JoinGroupRequest,
@@ -54,6 +43,17 @@ from rayqueue.protocol.kafka_groups import (
     MemberIdentity,
     SyncGroupRequest,
     SyncGroupResponse,
+)
+from rayqueue.errors import (
+    FencedInstance,
+    GroupMaxSizeReached,
+    IllegalGeneration,
+    InconsistentGroupProtocol,
+    InvalidSessionTimeout,
+    RayQueueError,
+    RebalanceInProgress,
+    RecordTooLarge,
+    UnknownMember,
 )
 from rayqueue.server.coordinator_runtime.timers import TimerKey
 from rayqueue.server.groups import consumer_protocol

@@ -13,7 +13,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping, Sequence
 
-from rayqueue.protocol.api import MAX_LONG_LIST
+from rayqueue.common.protocol.api import MAX_LONG_LIST
 
 PROTOCOL_TYPE = "consumer"
 

@@ -24,20 +24,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from rayqueue.errors import (
-    GroupNotEmpty,
-    GroupNotFound,
-    InvalidGroup,
-    InvalidTransactionState,
-    NotGroupCoordinator,
-    ProtocolError,
-    RayQueueError,
-    RecordTooLarge,
-    StaleMemberEpoch,
-    UnknownMember,
-)
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
-from rayqueue.protocol.groups import (
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.common.protocol.groups import (
     JOIN_EPOCH,
     LEAVE_EPOCH,
     LEAVE_STATIC_EPOCH,
@@ -56,7 +44,7 @@ from rayqueue.protocol.groups import (
     OffsetCommitResponse,
     OffsetFetchRequest,
 )
-from rayqueue.protocol.kafka_groups import (
+from rayqueue.common.protocol.kafka_groups import (
     ClassicHeartbeatRequest,
     JoinGroupRequest,
     KafkaCommitRequest,
@@ -66,16 +54,28 @@ from rayqueue.protocol.kafka_groups import (
     MemberIdentity,
     SyncGroupRequest,
 )
-from rayqueue.protocol.share import AlterShareOffsetsRequest
-from rayqueue.protocol.stages import (
+from rayqueue.common.protocol.share import AlterShareOffsetsRequest
+from rayqueue.common.protocol.stages import (
     UpdateStageRequest,
 )
-from rayqueue.protocol.transactions import (
+from rayqueue.common.protocol.transactions import (
     NO_TRANSACTION,
     AddToTransactionRequest,
     TransactionalCommitRequest,
     WriteGroupMarkerRequest,
     has_ended,
+)
+from rayqueue.errors import (
+    GroupNotEmpty,
+    GroupNotFound,
+    InvalidGroup,
+    InvalidTransactionState,
+    NotGroupCoordinator,
+    ProtocolError,
+    RayQueueError,
+    RecordTooLarge,
+    StaleMemberEpoch,
+    UnknownMember,
 )
 from rayqueue.server.coordinator_runtime.records import encoded_size
 from rayqueue.server.coordinator_runtime.shard import NO_EPOCH, CoordinatorShard, DeleteExpired, Request

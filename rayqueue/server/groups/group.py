@@ -30,7 +30,16 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from rayqueue.config.names import MAX_ID_CHARACTERS
+from rayqueue.common.config.names import MAX_ID_CHARACTERS
+from rayqueue.common.protocol.groups import (
+    CLASSIC_GROUP,
+    CONSUMER_GROUP,
+    JOIN_EPOCH,
+    GroupHeartbeatRequest,
+    GroupPartition,
+)
+from rayqueue.common.protocol.kafka_groups import KafkaHeartbeatRequest
+from rayqueue.common.protocol.stages import StageControl, StageEntry
 from rayqueue.errors import (
     FencedInstance,
     GroupMaxSizeReached,
@@ -41,9 +50,6 @@ from rayqueue.errors import (
     UnreleasedInstance,
     UnsupportedAssignor,
 )
-from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, JOIN_EPOCH, GroupHeartbeatRequest, GroupPartition
-from rayqueue.protocol.kafka_groups import KafkaHeartbeatRequest
-from rayqueue.protocol.stages import StageControl, StageEntry
 from rayqueue.server.groups.assignors import ASSIGNORS, DEFAULT_ASSIGNOR, MemberSubscription, Topics
 from rayqueue.server.groups.records import (
     ClassicAssignment,

@@ -29,16 +29,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from rayqueue.errors import (
-    GroupNotEmpty,
-    PartitionNotOwned,
-    RayQueueError,
-    RecordTooLarge,
-    StaleMemberEpoch,
-    UnknownMember,
-    UnknownTopicOrPartition,
-)
-from rayqueue.protocol.groups import (
+from rayqueue.common.protocol.groups import (
     NO_OFFSET,
     CommittedOffset,
     GroupHeartbeatRequest,
@@ -49,7 +40,16 @@ from rayqueue.protocol.groups import (
     OffsetFetchResponse,
     pipeline_mark,
 )
-from rayqueue.protocol.transactions import Marker
+from rayqueue.common.protocol.transactions import Marker
+from rayqueue.errors import (
+    GroupNotEmpty,
+    PartitionNotOwned,
+    RayQueueError,
+    RecordTooLarge,
+    StaleMemberEpoch,
+    UnknownMember,
+    UnknownTopicOrPartition,
+)
 from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.group import NO_METADATA, ConsumerGroup, check_id
 from rayqueue.server.groups.records import (

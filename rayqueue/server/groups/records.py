@@ -25,9 +25,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from rayqueue.config.names import GROUPS_TOPIC
-from rayqueue.protocol.groups import GroupPartition, RayProcess
-from rayqueue.protocol.kafka_groups import GroupProtocol
+from rayqueue.common.config.names import GROUPS_TOPIC
+from rayqueue.common.protocol.groups import GroupPartition, RayProcess
+from rayqueue.common.protocol.kafka_groups import GroupProtocol
 from rayqueue.server.coordinator_runtime.records import RecordCodec, StoredStruct
 from rayqueue.server.groups.stage_records import StoredStage
 

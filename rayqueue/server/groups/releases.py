@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rayqueue.protocol.stages import FailedDeployment, Release, StageEntry, UpdateStageRequest
+from rayqueue.common.protocol.stages import FailedDeployment, Release, StageEntry, UpdateStageRequest
 
 
 def may_deploy(release: Release, entry: StageEntry | None, request: UpdateStageRequest) -> bool:

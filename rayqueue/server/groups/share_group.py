@@ -20,9 +20,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from rayqueue.common.protocol.groups import JOIN_EPOCH, AssignedTopic
+from rayqueue.common.protocol.share import ShareHeartbeatRequest
 from rayqueue.errors import GroupMaxSizeReached, InvalidGroup, StaleMemberEpoch, UnknownMember
-from rayqueue.protocol.groups import JOIN_EPOCH, AssignedTopic
-from rayqueue.protocol.share import ShareHeartbeatRequest
 from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.records import (
     IdleShareGroup,

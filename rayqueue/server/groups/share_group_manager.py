@@ -8,10 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from rayqueue.config.names import RESEND_GROUP_PREFIX
-from rayqueue.errors import GroupNotEmpty, GroupNotFound, InconsistentGroupProtocol, InvalidGroup
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.groups import (
+from rayqueue.common.config.names import RESEND_GROUP_PREFIX
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.groups import (
     LEAVE_EPOCH,
     SHARE_GROUP,
     DeleteGroupRequest,
@@ -21,8 +20,9 @@ from rayqueue.protocol.groups import (
     GroupListing,
     MemberDescription,
 )
-from rayqueue.protocol.kafka_groups import JoinGroupRequest
-from rayqueue.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse
+from rayqueue.common.protocol.kafka_groups import JoinGroupRequest
+from rayqueue.common.protocol.share import AlterShareOffsetsRequest, ShareHeartbeatRequest, ShareHeartbeatResponse
+from rayqueue.errors import GroupNotEmpty, GroupNotFound, InconsistentGroupProtocol, InvalidGroup
 from rayqueue.server.groups.assignors import Topics
 from rayqueue.server.groups.group import check_id
 from rayqueue.server.groups.records import ShareGroupKey

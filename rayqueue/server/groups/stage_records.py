@@ -1,14 +1,14 @@
 """The versions of the value that a group stores for its stage. Only `ReleasedStage` is written.
 
 The earlier versions have their own structs, because a published layout never changes. Each struct has the first fields
-of its namesake in `rayqueue.protocol.stages`, and the later ones get their defaults.
+of its namesake in `rayqueue.common.protocol.stages`, and the later ones get their defaults.
 """
 
 from __future__ import annotations
 
 import msgspec
 
-from rayqueue.protocol.stages import LetterRange, StageControl, StageEntry, StageReport
+from rayqueue.common.protocol.stages import LetterRange, StageControl, StageEntry, StageReport
 from rayqueue.server.coordinator_runtime.records import StoredStruct
 
 

@@ -1,4 +1,4 @@
-"""Handles the stages of the groups in one shard. `rayqueue.protocol.stages` describes the entry of a stage.
+"""Handles the stages of the groups in one shard. `rayqueue.common.protocol.stages` describes the entry of a stage.
 
 A stage belongs to the consumer group of its workers. Its supervisor can renew the session of a worker in its place.
 `StageManager` handles the requests. The functions after it are the rules for an entry, and change nothing.
@@ -12,10 +12,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from rayqueue.errors import ConfigError, RecordTooLarge, StaleMemberEpoch
-from rayqueue.protocol.groups import CommittedOffset, GroupPartition, OffsetCommitRequest
-from rayqueue.protocol.stage_progress import pending_ranges
-from rayqueue.protocol.stages import (
+from rayqueue.common.protocol.groups import CommittedOffset, GroupPartition, OffsetCommitRequest
+from rayqueue.common.protocol.stage_progress import pending_ranges
+from rayqueue.common.protocol.stages import (
     DRAIN_LEASE_MS,
     FINAL_STATES,
     MAX_RECORDED_DEPLOYMENTS,
@@ -33,7 +32,8 @@ from rayqueue.protocol.stages import (
     UpdateStageRequest,
     UpdateStageResponse,
 )
-from rayqueue.protocol.transactions import TransactionalCommitRequest
+from rayqueue.common.protocol.transactions import TransactionalCommitRequest
+from rayqueue.errors import ConfigError, RecordTooLarge, StaleMemberEpoch
 from rayqueue.server.groups.group import ConsumerGroup, check_id
 from rayqueue.server.groups.offsets import check_no_open_transaction, commit_offsets, offset_tombstones
 from rayqueue.server.groups.records import Record, StageKey

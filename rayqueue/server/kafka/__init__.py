@@ -1,1 +1,1 @@
-"""The handlers for the requests of Kafka clients. The formats of the messages are in `rayqueue.protocol.kafka`."""
+"""The handlers for the requests of Kafka clients. The formats of the messages are in `common.protocol.kafka`."""

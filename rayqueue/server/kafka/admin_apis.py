@@ -18,11 +18,32 @@ from typing import Any
 
 import msgspec
 
-from rayqueue.config.broker import KAFKA_TOPIC_DEFAULTS, BrokerConfig
-from rayqueue.config.group import GroupConfig, default_settings
-from rayqueue.config.names import check_topic_name
-from rayqueue.config.settings import Setting, to_text
-from rayqueue.config.topic import MAX_RECORD_BYTES, NATIVE_SETTINGS, TopicConfig, split_list
+from rayqueue.common.config.broker import KAFKA_TOPIC_DEFAULTS, BrokerConfig
+from rayqueue.common.config.group import GroupConfig, default_settings
+from rayqueue.common.config.names import check_topic_name
+from rayqueue.common.config.settings import Setting, to_text
+from rayqueue.common.config.topic import MAX_RECORD_BYTES, NATIVE_SETTINGS, TopicConfig, split_list
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.format.schema.schemas import opaque_columns, rejecting_invalid_schemas, serialize_schema
+from rayqueue.common.format.schema.type_text import format_schema, parse_schema
+from rayqueue.common.metadata.records import PartitionRecord
+from rayqueue.common.metadata.state import ClusterState, effective_configs
+from rayqueue.common.network.addresses import format_address
+from rayqueue.common.protocol import controller as rpc
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Api, decode, encode
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import (
+    NO_TOPIC_ID,
+    ConfigResource,
+    ErrorCode,
+    broker_of,
+    error_code,
+    node_id,
+    slot_of,
+)
+from rayqueue.common.protocol.kafka.codec import Message
+from rayqueue.common.security.acls import ResourceType
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
@@ -39,20 +60,7 @@ from rayqueue.errors import (
     UnsupportedVersion,
     from_code,
 )
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.format.schema.schemas import opaque_columns, rejecting_invalid_schemas, serialize_schema
-from rayqueue.format.schema.type_text import format_schema, parse_schema
-from rayqueue.metadata.records import PartitionRecord
-from rayqueue.metadata.state import ClusterState, effective_configs
-from rayqueue.net.addresses import format_address
-from rayqueue.protocol import controller as rpc
-from rayqueue.protocol.api import MAX_SHORT_LIST, Api, decode, encode
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ConfigResource, ErrorCode, broker_of, error_code, node_id, slot_of
-from rayqueue.protocol.kafka.codec import Message
-from rayqueue.security.acls import ResourceType
-from rayqueue.server.address_book import AddressBook
+from rayqueue.server.cluster.address_book import AddressBook
 from rayqueue.server.controller.topics import topic_size
 from rayqueue.server.kafka.metadata_apis import (
     deny_description,
@@ -64,7 +72,7 @@ from rayqueue.server.kafka.metadata_apis import (
 from rayqueue.server.kafka.permissions import authorized_operations
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.listener import Listener
-from rayqueue.server.permissions import delete_topic
+from rayqueue.server.network.permissions import delete_topic
 
 # The limits for the time that a request may take. A client's own timeout applies between them.
 MIN_TIMEOUT_S = 5.0

@@ -24,14 +24,14 @@ import time
 from dataclasses import dataclass
 from functools import partial
 
+from rayqueue.common.format import codec
+from rayqueue.common.format.codec.types import KafkaBatch, ProduceOutcome, ProduceRequest
+from rayqueue.common.protocol.kafka import apis, conversion
+from rayqueue.common.protocol.kafka.apis import error_code
+from rayqueue.common.protocol.replica import ProduceResult
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Caller
 from rayqueue.errors import RayQueueError, from_code
-from rayqueue.format import codec
-from rayqueue.format.codec.types import KafkaBatch, ProduceOutcome, ProduceRequest
-from rayqueue.protocol.kafka import apis, conversion
-from rayqueue.protocol.kafka.apis import error_code
-from rayqueue.protocol.replica import ProduceResult
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Caller
 from rayqueue.server.kafka import produce
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.server import ELEMENT_BYTES, KafkaServer, KafkaSession, PendingResponse

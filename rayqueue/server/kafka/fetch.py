@@ -10,6 +10,11 @@ from collections import deque
 from dataclasses import dataclass, field
 from itertools import islice
 
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import error_code
+from rayqueue.common.protocol.kafka.codec import Message
+from rayqueue.common.security.acls import Operation
+from rayqueue.common.security.quotas import QuotaType
 from rayqueue.errors import (
     AuthorizationError,
     CorruptRecord,
@@ -18,11 +23,6 @@ from rayqueue.errors import (
     RequestTimeout,
     StorageError,
 )
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import error_code
-from rayqueue.protocol.kafka.codec import Message
-from rayqueue.security.acls import Operation
-from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.fetch_sessions import CachedPartition, FetchSessionCache, KafkaFetchSession
 from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of
 from rayqueue.server.kafka.record_reader import JOB_BYTES, Converted, PartitionRead, RecordReader

@@ -25,8 +25,12 @@ import sys
 from collections import OrderedDict
 from functools import partial
 
-from rayqueue.protocol.kafka.apis import FetchSessionIdNotFound, FetchSessionTopicIdError, InvalidFetchSessionEpoch
-from rayqueue.protocol.kafka.codec import ELEMENTS_PER_STEP, MAX_ELEMENTS, Message
+from rayqueue.common.protocol.kafka.apis import (
+    FetchSessionIdNotFound,
+    FetchSessionTopicIdError,
+    InvalidFetchSessionEpoch,
+)
+from rayqueue.common.protocol.kafka.codec import ELEMENTS_PER_STEP, MAX_ELEMENTS, Message
 from rayqueue.server.kafka.partitions import topic_key
 from rayqueue.server.kafka.server import KafkaRequest
 from rayqueue.server.network.connection import ServerConnection

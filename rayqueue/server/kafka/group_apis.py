@@ -12,7 +12,15 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.config.names import GROUPS_TOPIC, MAX_ID_CHARACTERS
+from rayqueue.common.config.names import GROUPS_TOPIC, MAX_ID_CHARACTERS
+from rayqueue.common.protocol import groups as rpc, kafka_groups, transactions
+from rayqueue.common.protocol.api import Api, Response
+from rayqueue.common.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, NO_OFFSET, CommittedOffset, GroupPartition
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import ErrorCode, error_code
+from rayqueue.common.protocol.kafka.codec import Message
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Caller
 from rayqueue.errors import (
     ConcurrentTransactions,
     GroupCoordinatorNotAvailable,
@@ -29,14 +37,8 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     from_code,
 )
-from rayqueue.protocol import groups as rpc, kafka_groups, transactions
-from rayqueue.protocol.api import Api, Response
-from rayqueue.protocol.groups import CLASSIC_GROUP, CONSUMER_GROUP, NO_OFFSET, CommittedOffset, GroupPartition
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ErrorCode, error_code
-from rayqueue.protocol.kafka.codec import Message
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Caller
+from rayqueue.server.cluster.peers import PeerConnections
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.groups import classic_group, consumer_protocol
 from rayqueue.server.groups.group import check_id
 from rayqueue.server.groups.records import by_topic
@@ -45,8 +47,6 @@ from rayqueue.server.kafka.permissions import authorized_operations
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.kafka.topic_matcher import TopicMatcher
 from rayqueue.server.network.scheduler import map_in_steps
-from rayqueue.server.peers import PeerConnections
-from rayqueue.server.process import ServerProcess
 
 # A rebalance takes up to the longest rebalance timeout of all members, which only the group coordinator knows. A member
 # waits at least for Kafka's default timeout. If the rebalance takes even longer, the member joins again.

@@ -5,8 +5,9 @@ A replica actor adds the APIs that need its logs. They are not registered here, 
 
 from __future__ import annotations
 
-from rayqueue.config.names import TRANSACTION_STATE_TOPIC
-from rayqueue.server.cluster_service import ClusterService
+from rayqueue.common.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.server.cluster.cluster_service import ClusterService
+from rayqueue.server.cluster.peers import PeerConnections
 from rayqueue.server.kafka.admin_apis import AdminApis
 from rayqueue.server.kafka.group_apis import GroupApis, LocalGroupCoordinator
 from rayqueue.server.kafka.local_coordinator import LocalCoordinator
@@ -15,7 +16,6 @@ from rayqueue.server.kafka.security_apis import SecurityApis
 from rayqueue.server.kafka.server import KafkaServer
 from rayqueue.server.kafka.share_group_apis import ShareGroupApis
 from rayqueue.server.kafka.transaction_apis import TransactionApis
-from rayqueue.server.peers import PeerConnections
 
 
 def serve_kafka_clients(server: KafkaServer, cluster: ClusterService) -> None:

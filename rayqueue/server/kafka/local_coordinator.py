@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import asyncio
 
+from rayqueue.common.protocol.api import Api, Request, Response, decode, encode
+from rayqueue.common.protocol.groups import shard_of
 from rayqueue.errors import BrokerNotAvailable, GroupCoordinatorNotAvailable, NotGroupCoordinator, RequestTimeout
-from rayqueue.protocol.api import Api, Request, Response, decode, encode
-from rayqueue.protocol.groups import shard_of
-from rayqueue.server.peers import PeerConnections
-from rayqueue.server.process import ServerProcess
+from rayqueue.server.cluster.peers import PeerConnections
+from rayqueue.server.cluster.process import ServerProcess
 
 REQUEST_TIMEOUT_S = 20.0
 # A waiting request checks at this interval whether its shard has moved, in case its coordinator hangs.

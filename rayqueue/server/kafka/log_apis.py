@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import ErrorCode, error_code
+from rayqueue.common.protocol.kafka.codec import Message
 from rayqueue.errors import RayQueueError, UnsupportedVersion
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ErrorCode, error_code
-from rayqueue.protocol.kafka.codec import Message
 from rayqueue.server.kafka.partitions import LocalPartitions, isolation_of, topic_key
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.network.scheduler import in_steps, map_in_steps

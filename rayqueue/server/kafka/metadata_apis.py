@@ -16,7 +16,15 @@ import logging
 import time
 from collections.abc import Sequence
 
-from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, TRANSACTION_STATE_TOPIC, is_topic_name
+from rayqueue.common.config.names import GROUPS_TOPIC, INTERNAL_TOPICS, TRANSACTION_STATE_TOPIC, is_topic_name
+from rayqueue.common.metadata.records import PartitionRecord, ReplicaActorRecord
+from rayqueue.common.metadata.state import ClusterState, Topic
+from rayqueue.common.protocol.groups import FindGroupCoordinatorRequest
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import NO_NODE, NO_TOPIC_ID, ErrorCode, UnknownTopicId, node_id
+from rayqueue.common.protocol.kafka.codec import Message
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Action, Caller
 from rayqueue.errors import (
     BrokerNotAvailable,
     GroupCoordinatorNotAvailable,
@@ -25,16 +33,8 @@ from rayqueue.errors import (
     RayQueueError,
     UnknownTopicOrPartition,
 )
-from rayqueue.metadata.records import PartitionRecord, ReplicaActorRecord
-from rayqueue.metadata.state import ClusterState, Topic
-from rayqueue.protocol.groups import FindGroupCoordinatorRequest
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import NO_NODE, NO_TOPIC_ID, ErrorCode, UnknownTopicId, node_id
-from rayqueue.protocol.kafka.codec import Message
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Action, Caller
-from rayqueue.server.address_book import NO_ADDRESS, AddressBook
-from rayqueue.server.cluster_service import ClusterService, find_group_coordinator
+from rayqueue.server.cluster.address_book import NO_ADDRESS, AddressBook
+from rayqueue.server.cluster.cluster_service import ClusterService, find_group_coordinator
 from rayqueue.server.kafka.permissions import TRANSACTION_KEY_TYPE, authorized_operations, denial_code
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.network.scheduler import in_steps

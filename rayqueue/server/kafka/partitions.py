@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+from rayqueue.common.metadata.state import Topic
+from rayqueue.common.protocol.kafka.apis import UnknownTopicId
+from rayqueue.common.protocol.kafka.codec import Message
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Caller, UnresolvedTopicId
 from rayqueue.errors import FencedLeaderEpoch, NotLeaderOrFollower, UnknownLeaderEpoch, UnknownTopicOrPartition
-from rayqueue.metadata.state import Topic
-from rayqueue.protocol.kafka.apis import UnknownTopicId
-from rayqueue.protocol.kafka.codec import Message
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Caller, UnresolvedTopicId
-from rayqueue.server.coordinator_client import MetadataLoader
+from rayqueue.server.cluster.coordinator_client import MetadataLoader
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH
 from rayqueue.server.replication.replica_manager import ReplicaManager

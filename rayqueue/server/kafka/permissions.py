@@ -13,14 +13,20 @@ from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import (
+    NO_TOPIC_ID,
+    ConfigResource,
+    ErrorCode,
+    KafkaApi,
+    UnknownTopicId,
+    error_code,
+)
+from rayqueue.common.protocol.kafka.codec import Message, Steps
+from rayqueue.common.security.acls import CLUSTER_NAME, OPERATIONS, Operation, ResourceType
+from rayqueue.common.security.caller import Action, Caller, UnresolvedTopicId
 from rayqueue.errors import RayQueueError, TopicAuthorizationFailed
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ConfigResource, ErrorCode, KafkaApi, UnknownTopicId, error_code
-from rayqueue.protocol.kafka.codec import Message, Steps
-from rayqueue.security.acls import CLUSTER_NAME, OPERATIONS, Operation, ResourceType
-from rayqueue.security.caller import Action, Caller, UnresolvedTopicId
-from rayqueue.server.network.scheduler import ITEMS_PER_STEP
-from rayqueue.server.permissions import (
+from rayqueue.server.network.permissions import (
     ALTER,
     ALTER_CONFIGS,
     DELETE,
@@ -35,6 +41,7 @@ from rayqueue.server.permissions import (
     create_topic,
     may_list_group,
 )
+from rayqueue.server.network.scheduler import ITEMS_PER_STEP
 
 Needs = Callable[[Any], Iterable[Action]]
 

@@ -18,7 +18,21 @@ from collections.abc import Awaitable
 from dataclasses import dataclass
 from functools import partial
 
-from rayqueue.config.names import MAX_TRANSACTIONAL_ID_CHARACTERS
+from rayqueue.common.config.names import MAX_TRANSACTIONAL_ID_CHARACTERS
+from rayqueue.common.format import codec
+from rayqueue.common.format.batch_header import NO_PRODUCER
+from rayqueue.common.format.codec.types import MAX_ITEMS_PER_BATCH, KafkaBatch
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.metadata.state import Topic
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.protocol.api import MAX_SHORT_LIST
+from rayqueue.common.protocol.kafka import apis, conversion, records
+from rayqueue.common.protocol.kafka.apis import InvalidRequiredAcks
+from rayqueue.common.protocol.kafka.codec import Message
+from rayqueue.common.protocol.kafka.conversion import ProducedBatch
+from rayqueue.common.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
+from rayqueue.common.security.acls import Operation
+from rayqueue.common.security.quotas import QuotaType
 from rayqueue.errors import (
     InvalidProducerIdMapping,
     InvalidRecord,
@@ -29,20 +43,6 @@ from rayqueue.errors import (
     TransactionalIdAuthorizationFailed,
     from_code,
 )
-from rayqueue.format import codec
-from rayqueue.format.batch_header import NO_PRODUCER
-from rayqueue.format.codec.types import MAX_ITEMS_PER_BATCH, KafkaBatch
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.metadata.state import Topic
-from rayqueue.net.framing import Buffer
-from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.protocol.kafka import apis, conversion, records
-from rayqueue.protocol.kafka.apis import InvalidRequiredAcks
-from rayqueue.protocol.kafka.codec import Message
-from rayqueue.protocol.kafka.conversion import ProducedBatch
-from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, ProduceBatch
-from rayqueue.security.acls import Operation
-from rayqueue.security.quotas import QuotaType
 from rayqueue.server.kafka.partitions import LocalPartitions, topic_key
 from rayqueue.server.kafka.record_errors import RecordErrors
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields

@@ -7,19 +7,19 @@ the marker itself only for a *hanging* transaction, which no coordinator knows.
 
 from __future__ import annotations
 
+from rayqueue.common.format.batch_header import SEQUENCE_MODULUS
+from rayqueue.common.protocol import transactions as rpc
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import error_code
+from rayqueue.common.protocol.kafka.codec import Message
+from rayqueue.common.protocol.transactions import NO_TRANSACTION, Marker, TransactionState
 from rayqueue.errors import InvalidTransactionState, NotLeaderOrFollower, ProducerFenced, ProtocolError, RayQueueError
-from rayqueue.format.batch_header import SEQUENCE_MODULUS
-from rayqueue.protocol import transactions as rpc
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import error_code
-from rayqueue.protocol.kafka.codec import Message
-from rayqueue.protocol.transactions import NO_TRANSACTION, Marker, TransactionState
+from rayqueue.server.cluster.shard_client import ShardClient
 from rayqueue.server.kafka.partitions import LocalPartitions
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.replication.producer_state import ProducerStateEntry
 from rayqueue.server.replication.transaction_index import UnstableTransaction
-from rayqueue.server.shard_client import ShardClient
 from rayqueue.server.transactions.hanging import HangingTransactionDetector
 from rayqueue.server.transactions.participants import describe_open_transaction
 

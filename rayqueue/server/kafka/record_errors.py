@@ -17,20 +17,20 @@ import logging
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.config.topic import TopicConfig
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format import codec
+from rayqueue.common.format.codec import plain
+from rayqueue.common.format.codec.types import KafkaBatch
+from rayqueue.common.format.ipc import Bytes
+from rayqueue.common.format.log.batches import int64_values
+from rayqueue.common.format.log.record_rules import accepted_timestamps
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.common.protocol.kafka import records
+from rayqueue.common.protocol.kafka.apis import error_code
+from rayqueue.common.protocol.kafka.codec import MAX_ELEMENTS, Message
+from rayqueue.common.protocol.kafka.json_records import MISSING_KEY, InvalidJsonRecord, JsonCodec
 from rayqueue.errors import InvalidRecord, InvalidTimestamp, RecordTooLarge
-from rayqueue.format import codec
-from rayqueue.format.codec import plain
-from rayqueue.format.codec.types import KafkaBatch
-from rayqueue.format.ipc import Bytes
-from rayqueue.format.log.batches import int64_values
-from rayqueue.format.log.record_rules import accepted_timestamps
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
-from rayqueue.protocol.kafka import records
-from rayqueue.protocol.kafka.apis import error_code
-from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message
-from rayqueue.protocol.kafka.json_records import MISSING_KEY, InvalidJsonRecord, JsonCodec
 
 log = logging.getLogger(__name__)
 

@@ -32,11 +32,11 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 from functools import partial
 
+from rayqueue.common.format import codec
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.protocol.kafka import records
+from rayqueue.common.protocol.kafka.conversion import StoredRecords, ends_with_gap, to_kafka_inline
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError, RecordTooLarge
-from rayqueue.format import codec
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.protocol.kafka import records
-from rayqueue.protocol.kafka.conversion import StoredRecords, ends_with_gap, to_kafka_inline
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.expiring_cache import ExpiringCache
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition, ReadBounds

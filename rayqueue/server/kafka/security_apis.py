@@ -5,15 +5,29 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping
 
+from rayqueue.common.protocol import security as rpc
+from rayqueue.common.protocol.api import MAX_SHORT_LIST
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import ACL_OPERATIONS, ErrorCode, error_code
+from rayqueue.common.protocol.kafka.codec import Message
+from rayqueue.common.security.acls import (
+    WILDCARD,
+    Acl,
+    AclFilter,
+    PatternType,
+    PermissionType,
+    ResourceType,
+    check_new_acl,
+)
+from rayqueue.common.security.quotas import QuotaEntity, QuotaType
+from rayqueue.common.security.scram import (
+    MAX_ITERATIONS,
+    MAX_SALT_BYTES,
+    MIN_ITERATIONS,
+    ScramCredential,
+    ScramMechanism,
+)
 from rayqueue.errors import ConfigError, ProtocolError, RayQueueError, UserAlreadyExists, UserNotFound
-from rayqueue.protocol import security as rpc
-from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ACL_OPERATIONS, ErrorCode, error_code
-from rayqueue.protocol.kafka.codec import Message
-from rayqueue.security.acls import WILDCARD, Acl, AclFilter, PatternType, PermissionType, ResourceType, check_new_acl
-from rayqueue.security.quotas import QuotaEntity, QuotaType
-from rayqueue.security.scram import MAX_ITERATIONS, MAX_SALT_BYTES, MIN_ITERATIONS, ScramCredential, ScramMechanism
 from rayqueue.server.kafka.admin_apis import ControllerCalls
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer
 from rayqueue.server.network.scheduler import in_steps

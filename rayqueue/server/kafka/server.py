@@ -29,9 +29,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from rayqueue._internal import validation
-from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
-from rayqueue.net.framing import (
+from rayqueue.common.network.framing import (
     MAX_CLIENT_ID_BYTES,
     REQUEST_HEADER,
     REQUEST_HEADER_END,
@@ -39,18 +37,20 @@ from rayqueue.net.framing import (
     SMALL_FRAME_BYTES,
     Buffer,
 )
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ErrorCode, KafkaApi, error_code
-from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas, read_acks
-from rayqueue.protocol.kafka.response_fields import check_fields, load_response_fields
-from rayqueue.security.sasl import MECHANISMS, SaslServer
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import ErrorCode, KafkaApi, error_code
+from rayqueue.common.protocol.kafka.codec import MAX_ELEMENTS, Message, Reader, Schema, Steps, load_schemas, read_acks
+from rayqueue.common.protocol.kafka.response_fields import check_fields, load_response_fields
+from rayqueue.common.security.sasl import MECHANISMS, SaslServer
+from rayqueue.common.util import validation
+from rayqueue.errors import AuthenticationError, BrokerNotAvailable, ProtocolError, RayQueueError, UnsupportedVersion
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.kafka.permissions import BY_HANDLER, PERMISSIONS, Authorization
 from rayqueue.server.network.access import SUPERUSER
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.quotas import to_throttle_ms
 from rayqueue.server.network.scheduler import Principal
 from rayqueue.server.network.turns import HANDLER_BYTES, run_steps
-from rayqueue.server.process import ServerProcess
 
 log = logging.getLogger(__name__)
 

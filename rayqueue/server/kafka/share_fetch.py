@@ -11,11 +11,10 @@ import itertools
 from collections.abc import Iterable, Mapping
 from weakref import WeakSet
 
-from rayqueue.errors import NotLeaderOrFollower, ProtocolError, RayQueueError, UnknownTopicOrPartition
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import (
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import (
     NO_NODE,
     InvalidShareSessionEpoch,
     ShareSessionLimitReached,
@@ -23,11 +22,12 @@ from rayqueue.protocol.kafka.apis import (
     UnknownTopicId,
     error_code,
 )
-from rayqueue.protocol.kafka.codec import MAX_ELEMENTS, Message
-from rayqueue.protocol.share import Acknowledgement, AcknowledgeType
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Action
-from rayqueue.security.quotas import QuotaType
+from rayqueue.common.protocol.kafka.codec import MAX_ELEMENTS, Message
+from rayqueue.common.protocol.share import Acknowledgement, AcknowledgeType
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Action
+from rayqueue.common.security.quotas import QuotaType
+from rayqueue.errors import NotLeaderOrFollower, ProtocolError, RayQueueError, UnknownTopicOrPartition
 from rayqueue.server.kafka.record_reader import convert_batches
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.scheduler import in_steps

@@ -8,14 +8,15 @@ from __future__ import annotations
 import logging
 from functools import partial
 
+from rayqueue.common.metadata.records import ReplicaActorRecord
+from rayqueue.common.protocol import groups, replica, share as rpc
+from rayqueue.common.protocol.api import MAX_SHORT_LIST
+from rayqueue.common.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, NO_OFFSET, SHARE_GROUP, GroupPartition
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import NO_TOPIC_ID, ErrorCode
+from rayqueue.common.protocol.kafka.codec import Message
 from rayqueue.errors import GroupNotFound, ProtocolError, RayQueueError, StaleMemberEpoch, UnknownTopicOrPartition
-from rayqueue.metadata.records import ReplicaActorRecord
-from rayqueue.protocol import groups, replica, share as rpc
-from rayqueue.protocol.api import MAX_SHORT_LIST
-from rayqueue.protocol.groups import JOIN_EPOCH, LEAVE_EPOCH, NO_OFFSET, SHARE_GROUP, GroupPartition
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import NO_TOPIC_ID, ErrorCode
-from rayqueue.protocol.kafka.codec import Message
+from rayqueue.server.cluster.peers import PeerConnections
 from rayqueue.server.kafka.group_apis import (
     LocalGroupCoordinator,
     describe_assignment,
@@ -26,7 +27,6 @@ from rayqueue.server.kafka.group_apis import (
 )
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.scheduler import in_steps, map_in_steps
-from rayqueue.server.peers import PeerConnections
 
 log = logging.getLogger(__name__)
 

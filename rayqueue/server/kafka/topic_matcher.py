@@ -11,8 +11,8 @@ import time
 from collections import OrderedDict
 from collections.abc import Sequence
 
-from rayqueue.protocol.kafka.apis import InvalidRegularExpression
-from rayqueue.protocol.kafka_groups import MAX_REGEX_CHARACTERS
+from rayqueue.common.protocol.kafka.apis import InvalidRegularExpression
+from rayqueue.common.protocol.kafka_groups import MAX_REGEX_CHARACTERS
 
 MAX_CPU_TIME_S = 1.0
 MAX_CACHED_EXPRESSIONS = 256

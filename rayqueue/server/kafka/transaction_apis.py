@@ -1,7 +1,7 @@
 """The Kafka APIs of a transaction coordinator, in both versions of the protocol (KIP-98, KIP-360, KIP-664, KIP-890).
 
-`rayqueue.protocol.transactions` describes the protocol, and `local_coordinator` how the requests reach the coordinator.
-The other APIs of a transaction are in `produce` and `group_apis`.
+`rayqueue.common.protocol.transactions` describes the protocol, and `local_coordinator` how the requests reach the
+coordinator. The other APIs of a transaction are in `produce` and `group_apis`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,14 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
 
-from rayqueue.config.names import GROUPS_TOPIC, INTERNAL_TOPICS
+from rayqueue.common.config.names import GROUPS_TOPIC, INTERNAL_TOPICS
+from rayqueue.common.protocol import transactions as rpc
+from rayqueue.common.protocol.api import Api, Response
+from rayqueue.common.protocol.groups import GroupPartition, shard_of
+from rayqueue.common.protocol.kafka import apis
+from rayqueue.common.protocol.kafka.apis import ErrorCode, error_code
+from rayqueue.common.protocol.kafka.codec import Message
+from rayqueue.common.protocol.transactions import ProducerIdAndEpoch, TransactionListing, TransactionState
 from rayqueue.errors import (
     InvalidRecord,
     ProducerFenced,
@@ -20,14 +27,7 @@ from rayqueue.errors import (
     TopicAuthorizationFailed,
     UnknownTopicOrPartition,
 )
-from rayqueue.protocol import transactions as rpc
-from rayqueue.protocol.api import Api, Response
-from rayqueue.protocol.groups import GroupPartition, shard_of
-from rayqueue.protocol.kafka import apis
-from rayqueue.protocol.kafka.apis import ErrorCode, error_code
-from rayqueue.protocol.kafka.codec import Message
-from rayqueue.protocol.transactions import ProducerIdAndEpoch, TransactionListing, TransactionState
-from rayqueue.server.cluster_service import ClusterService
+from rayqueue.server.cluster.cluster_service import ClusterService
 from rayqueue.server.groups.group import check_id
 from rayqueue.server.groups.records import by_topic
 from rayqueue.server.kafka.local_coordinator import LocalCoordinator

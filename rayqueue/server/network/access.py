@@ -24,14 +24,14 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, Protocol
 
+from rayqueue.common.network.socket_owner import is_same_user
+from rayqueue.common.security.acls import canonical_host
+from rayqueue.common.security.authorizer import Authorizer
+from rayqueue.common.security.caller import GRANT_ADVICE, Action, Caller, SecurityMetadata
+from rayqueue.common.security.delegation import find_delegation
+from rayqueue.common.security.sasl import MECHANISMS, Claim, SaslServer, wrong_credentials
+from rayqueue.common.security.scram import ScramCredential
 from rayqueue.errors import AuthenticationError, AuthorizationError, BrokerNotAvailable
-from rayqueue.net.socket_owner import is_same_user
-from rayqueue.security.acls import canonical_host
-from rayqueue.security.authorizer import Authorizer
-from rayqueue.security.caller import GRANT_ADVICE, Action, Caller, SecurityMetadata
-from rayqueue.security.delegation import find_delegation
-from rayqueue.security.sasl import MECHANISMS, Claim, SaslServer, wrong_credentials
-from rayqueue.security.scram import ScramCredential
 from rayqueue.server.network.audit import AuditEvent, AuditLog
 from rayqueue.server.network.guesses import Guess, GuessLimiter
 from rayqueue.server.network.listener import Listener

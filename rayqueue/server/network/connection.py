@@ -15,13 +15,13 @@ import select
 from collections.abc import Callable, Coroutine
 from typing import Any, Protocol
 
-from rayqueue._internal.files import PipedBytes
+from rayqueue.common.network import framing
+from rayqueue.common.network.addresses import format_address
+from rayqueue.common.network.connection import WRITE_BUFFER_BYTES, Allocator, FramedConnection, receive_buffer
+from rayqueue.common.network.framing import REQUEST_HEADER, REQUEST_HEADER_END, SIZE, SMALL_FRAME_BYTES, Buffer
+from rayqueue.common.protocol.api import FIRST_NATIVE_KEY
+from rayqueue.common.util.files import PipedBytes
 from rayqueue.errors import AuthenticationError, BrokerNotAvailable, RayQueueError
-from rayqueue.net import framing
-from rayqueue.net.addresses import format_address
-from rayqueue.net.connection import WRITE_BUFFER_BYTES, Allocator, FramedConnection, receive_buffer
-from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, SIZE, SMALL_FRAME_BYTES, Buffer
-from rayqueue.protocol.api import FIRST_NATIVE_KEY
 from rayqueue.server.network.access import AccessControl, Login
 from rayqueue.server.network.admission import UnauthenticatedConnections
 from rayqueue.server.network.listener import Listener

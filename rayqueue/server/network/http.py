@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 import h11
 import msgspec
 
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES
+from rayqueue.common.protocol.api import MAX_MESSAGE_BYTES
+from rayqueue.common.security.sasl import PLAIN
 from rayqueue.errors import AuthenticationError, RayQueueError
-from rayqueue.net.framing import SMALL_FRAME_BYTES
-from rayqueue.protocol.api import MAX_MESSAGE_BYTES
-from rayqueue.security.sasl import PLAIN
 from rayqueue.server.network.access import SUPERUSER, Login, is_same_secret
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.server import Server

@@ -13,7 +13,7 @@ import socket
 import ssl
 from collections.abc import Callable
 
-from rayqueue.protocol.tunnels import ProxyAddress
+from rayqueue.common.protocol.tunnels import ProxyAddress
 
 LISTEN_BACKLOG = 1024
 

@@ -23,7 +23,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import NamedTuple, Protocol
 
-from rayqueue.net.framing import SMALL_FRAME_BYTES
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES
 
 ALLOWANCE_BYTES = 2 * SMALL_FRAME_BYTES
 # The number of users that may finish a request beyond the budget at the same time.

@@ -18,19 +18,10 @@ from typing import Any, Protocol
 
 import msgspec
 
-from rayqueue._internal.version import __version__
-from rayqueue.errors import (
-    AuthenticationError,
-    BrokerNotAvailable,
-    ClusterMismatch,
-    ProtocolError,
-    RayQueueError,
-    UnsupportedVersion,
-)
-from rayqueue.net import framing
-from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, Buffer
-from rayqueue.net.handshake import NONCE_BYTES, handshake_proof
-from rayqueue.protocol.api import (
+from rayqueue.common.network import framing
+from rayqueue.common.network.framing import REQUEST_HEADER, REQUEST_HEADER_END, RESPONSE_HEADER, SIZE, Buffer
+from rayqueue.common.network.handshake import NONCE_BYTES, handshake_proof
+from rayqueue.common.protocol.api import (
     AUTHENTICATE,
     HANDSHAKE,
     RELEASES_WITHOUT_HANDSHAKE,
@@ -43,9 +34,18 @@ from rayqueue.protocol.api import (
     Response,
     malformed,
 )
-from rayqueue.protocol.metrics import Histogram
-from rayqueue.security.sasl import SaslServer
-from rayqueue.security.token_proof import Purpose
+from rayqueue.common.protocol.metrics import Histogram
+from rayqueue.common.security.sasl import SaslServer
+from rayqueue.common.security.token_proof import Purpose
+from rayqueue.common.util.version import __version__
+from rayqueue.errors import (
+    AuthenticationError,
+    BrokerNotAvailable,
+    ClusterMismatch,
+    ProtocolError,
+    RayQueueError,
+    UnsupportedVersion,
+)
 from rayqueue.server.network.access import SUPERUSER, AccessControl, Login, Permission
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.scheduler import Principal

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from rayqueue.security.caller import Caller
+from rayqueue.common.security.caller import Caller
 from rayqueue.server.network.access import AccessControl, Login, LoginConnection
 from rayqueue.server.network.audit import AuditEvent
 from rayqueue.server.network.scheduler import Principal

@@ -18,8 +18,8 @@ import contextlib
 import os
 from collections import deque
 
-from rayqueue._internal.files import PipedBytes
-from rayqueue.net.framing import Buffer
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.util.files import PipedBytes
 
 
 class PipeSender:

@@ -12,7 +12,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable
 
-from rayqueue.security.quotas import QuotaEntity, Quotas, QuotaType, find_quota
+from rayqueue.common.security.quotas import QuotaEntity, Quotas, QuotaType, find_quota
 
 # A client that has been idle may use this many seconds of its quota at once.
 BURST_S = 1.0

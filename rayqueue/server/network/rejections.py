@@ -7,10 +7,10 @@ from collections import defaultdict
 from collections.abc import Callable
 
 from rayqueue import errors
-from rayqueue._internal.clock import wall_ms
-from rayqueue._internal.commands import ADVISED_COMMAND
-from rayqueue.config.names import MAX_NAME_LENGTH, is_topic_name
-from rayqueue.protocol.health import Rejection
+from rayqueue.common.config.names import MAX_NAME_LENGTH, is_topic_name
+from rayqueue.common.protocol.health import Rejection
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.common.util.commands import ADVISED_COMMAND
 
 # Each error has its own limit, so that requests for many missing topics do not hide the errors of existing topics.
 MAX_TOPICS_PER_ERROR = 32

@@ -15,13 +15,13 @@ from collections.abc import Awaitable, Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any
 
+from rayqueue.common.network.connection import Allocator
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.common.protocol.api import AUTHENTICATE, HANDSHAKE, Api, Identity, Request, Response
+from rayqueue.common.protocol.metrics import Histogram
+from rayqueue.common.security.caller import Caller, SecurityMetadata
+from rayqueue.common.security.quotas import Quotas
 from rayqueue.errors import ConfigError
-from rayqueue.net.connection import Allocator
-from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
-from rayqueue.protocol.api import AUTHENTICATE, HANDSHAKE, Api, Identity, Request, Response
-from rayqueue.protocol.metrics import Histogram
-from rayqueue.security.caller import Caller, SecurityMetadata
-from rayqueue.security.quotas import Quotas
 from rayqueue.server.network.access import AccessControl, Permission
 from rayqueue.server.network.admission import UnauthenticatedConnections
 from rayqueue.server.network.connection import AcceptHttp, OpenSession, ServerConnection, allocate_lazily
@@ -182,7 +182,9 @@ class Server:
         assert api.key not in self.handlers, f"API key {api.key} is already registered."
         if self._declared_permissions is not None and not api.members_only and api is not AUTHENTICATE:
             if api not in self._declared_permissions:
-                raise KeyError(f"{api.name} has no declared permission. Add it to rayqueue/server/permissions.py.")
+                raise KeyError(
+                    f"{api.name} has no declared permission. Add it to rayqueue/server/network/permissions.py."
+                )
             permission = self.permissions[api.key] = self._declared_permissions[api]
             if permission.audit is not None:
                 self.audited[api.key] = permission

@@ -12,8 +12,8 @@ import logging
 import ssl
 from typing import Any, cast
 
-from rayqueue.net.connection import receive_buffer
-from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.common.network.connection import receive_buffer
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES, Buffer
 from rayqueue.server.network.scheduler import CpuShare, FairScheduler, Principal
 
 log = logging.getLogger(__name__)

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rayqueue.net.framing import REQUEST_HEADER, REQUEST_HEADER_END, SIZE
-from rayqueue.security.quotas import QuotaType
+from rayqueue.common.network.framing import REQUEST_HEADER, REQUEST_HEADER_END, SIZE
+from rayqueue.common.security.quotas import QuotaType
 from rayqueue.server.network.peer_identity import PeerIdentity
 from rayqueue.server.network.quotas import ClientQuotaManager, ClientQuotas
 from rayqueue.server.network.scheduler import CpuShare, Principal

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Generator
 from functools import partial
 from typing import Any, Protocol
 
-from rayqueue.net.framing import SMALL_FRAME_BYTES
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES
 from rayqueue.server.network.memory import Charges
 from rayqueue.server.network.scheduler import CpuShare, FairScheduler
 from rayqueue.server.network.throttle import QUOTA_CHECK_INTERVAL_S, Throttle

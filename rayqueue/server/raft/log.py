@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rayqueue.metadata.voter import Voter
+from rayqueue.common.metadata.voter import Voter
 from rayqueue.server.raft.messages import (
     MEMBERSHIP,
     Entry,

@@ -10,8 +10,8 @@ import enum
 
 import msgspec
 
+from rayqueue.common.metadata.voter import Voter
 from rayqueue.errors import ProtocolError
-from rayqueue.metadata.voter import Voter
 
 # --- Log contents ---
 

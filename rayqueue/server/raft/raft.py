@@ -18,7 +18,7 @@ may have been promoted by entries that it has not received yet. A candidate coun
 The node updates its memory immediately, but it sends a vote or an acknowledgement only after the caller has reported
 the underlying write as `Persisted`. After a disk error, the caller must discard the node and load a new one.
 
-The files in `tests/raft/scenarios/raft` show the protocol message by message.
+The files in `tests/server/raft/scenarios/raft` show the protocol message by message.
 """
 
 from __future__ import annotations
@@ -32,8 +32,8 @@ from typing import Any, get_args
 
 import msgspec
 
+from rayqueue.common.metadata.voter import Voter
 from rayqueue.errors import ConfigError
-from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import (
     LEADER_CHANGE,

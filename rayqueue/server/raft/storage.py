@@ -37,9 +37,9 @@ from pathlib import Path
 import google_crc32c
 import msgspec
 
-from rayqueue._internal.files import AppendFile, FileSystem, replace_file
+from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.util.files import AppendFile, FileSystem, replace_file
 from rayqueue.errors import CorruptLog, StorageError, UnsupportedVersion
-from rayqueue.metadata.voter import Voter
 from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.messages import (
     MEMBERSHIP,

@@ -14,6 +14,19 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
+from rayqueue.common.format.batch_header import CONTROL_BATCH, OPTIONAL_COLUMNS
+from rayqueue.common.format.log.batches import Entries, first_layout, unpack_entries
+from rayqueue.common.format.log.projection import projection
+from rayqueue.common.format.log.runs import RunDecoder
+from rayqueue.common.format.log.transactions import AbortedTransactions
+from rayqueue.common.format.tiered.reader import Interval, RemoteLogReader
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.protocol import backlog, replica as rpc
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.protocol.metrics import BUCKETS_S
+from rayqueue.common.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.quotas import QuotaType
 from rayqueue.errors import (
     CorruptRecord,
     FencedLeaderEpoch,
@@ -23,19 +36,6 @@ from rayqueue.errors import (
     RequestTimeout,
     from_code,
 )
-from rayqueue.format.batch_header import CONTROL_BATCH, OPTIONAL_COLUMNS
-from rayqueue.format.log.batches import Entries, first_layout, unpack_entries
-from rayqueue.format.log.projection import projection
-from rayqueue.format.log.runs import RunDecoder
-from rayqueue.format.log.transactions import AbortedTransactions
-from rayqueue.format.tiered.reader import Interval, RemoteLogReader
-from rayqueue.net.framing import Buffer
-from rayqueue.protocol import backlog, replica as rpc
-from rayqueue.protocol.api import Empty
-from rayqueue.protocol.metrics import BUCKETS_S
-from rayqueue.protocol.transactions import WRITE_MARKERS, WriteMarkersRequest
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.quotas import QuotaType
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.quotas import to_throttle_ms
 from rayqueue.server.network.scheduler import CONCURRENT_CALLS, Principal, in_steps, map_in_steps

@@ -11,14 +11,14 @@ from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Executor, ThreadPoolExecutor
 from typing import Any
 
-from rayqueue._internal.files import FileSystem
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.format.batch_header import BatchHeader
+from rayqueue.common.metadata.records import BackupRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.metrics import ReplicationCounters
+from rayqueue.common.protocol.replica import ProduceBatch
+from rayqueue.common.util.files import FileSystem
 from rayqueue.errors import NotLeaderOrFollower, RayQueueError
-from rayqueue.format.batch_header import BatchHeader
-from rayqueue.metadata.records import BackupRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.metrics import ReplicationCounters
-from rayqueue.protocol.replica import ProduceBatch
 from rayqueue.server.replication.client_reads import ClientReadQueue
 from rayqueue.server.replication.loop_thread import LoopThread
 from rayqueue.server.replication.sync_times import SyncTimes

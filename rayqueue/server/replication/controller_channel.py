@@ -14,9 +14,8 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from rayqueue.errors import RayQueueError, from_code
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.controller import (
+from rayqueue.common.protocol.api import Api
+from rayqueue.common.protocol.controller import (
     ALTER_PARTITIONS,
     REPORT_LOG_ENDS,
     RESIGN,
@@ -28,7 +27,8 @@ from rayqueue.protocol.controller import (
     ResignReason,
     ResignRequest,
 )
-from rayqueue.protocol.tiering import COMMIT_REMOTE_LOG, CommitRemoteLogRequest
+from rayqueue.common.protocol.tiering import COMMIT_REMOTE_LOG, CommitRemoteLogRequest
+from rayqueue.errors import RayQueueError, from_code
 from rayqueue.server.replication.context import ReplicaContext
 
 log = logging.getLogger(__name__)

@@ -7,8 +7,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from operator import attrgetter
 
-from rayqueue.config.names import INTERNAL_TOPICS
-from rayqueue.protocol.health import DiskUsage, TopicUsage
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.protocol.health import DiskUsage, TopicUsage
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.storage.log import Log

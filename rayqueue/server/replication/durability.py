@@ -10,8 +10,8 @@ flushed whatever the setting is:
 
 from __future__ import annotations
 
-from rayqueue.config.names import INTERNAL_TOPICS
-from rayqueue.config.topic import TopicConfig
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.topic import TopicConfig
 
 
 def must_flush(topic: str, config: TopicConfig, is_transactional: bool) -> bool:

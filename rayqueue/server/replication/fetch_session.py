@@ -20,13 +20,12 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from typing import Any
 
-from rayqueue.errors import FencedLeaderEpoch, LogTruncated, OffsetOutOfRange, ProtocolError, RayQueueError
-from rayqueue.format.batch_header import ENTRY_SIZE
-from rayqueue.format.log.pruning import ALL_COLUMNS, PrunedSlice, may_prune
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.net.framing import SMALL_FRAME_BYTES, Buffer
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.replica import (
+from rayqueue.common.format.batch_header import ENTRY_SIZE
+from rayqueue.common.format.log.pruning import ALL_COLUMNS, PrunedSlice, may_prune
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES, Buffer
+from rayqueue.common.protocol.api import Api
+from rayqueue.common.protocol.replica import (
     FETCH,
     PING,
     REPLICATE,
@@ -39,8 +38,9 @@ from rayqueue.protocol.replica import (
     ReplicatePartition,
     ReplicateRequest,
 )
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.quotas import QuotaType
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.quotas import QuotaType
+from rayqueue.errors import FencedLeaderEpoch, LogTruncated, OffsetOutOfRange, ProtocolError, RayQueueError
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.scheduler import ITEMS_PER_STEP, Principal, in_steps
 from rayqueue.server.network.throttle import QUOTA_CHECK_INTERVAL_S

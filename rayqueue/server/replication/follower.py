@@ -24,7 +24,12 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Protocol
 
-from rayqueue._internal.backoff import doubled
+from rayqueue.common.format.batch_header import IndexEntry, entry_at
+from rayqueue.common.format.ipc import LogBatch
+from rayqueue.common.format.schema.schemas import serialize_schema
+from rayqueue.common.protocol.controller import Endpoint, Resignation, ResignReason
+from rayqueue.common.protocol.replica import Divergence, ReplicatePart
+from rayqueue.common.util.backoff import doubled
 from rayqueue.errors import (
     CorruptLog,
     CorruptRecord,
@@ -36,11 +41,6 @@ from rayqueue.errors import (
     UnknownSchemaVersion,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.batch_header import IndexEntry, entry_at
-from rayqueue.format.ipc import LogBatch
-from rayqueue.format.schema.schemas import serialize_schema
-from rayqueue.protocol.controller import Endpoint, Resignation, ResignReason
-from rayqueue.protocol.replica import Divergence, ReplicatePart
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations

@@ -14,10 +14,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Protocol
 
-from rayqueue.config.broker import BrokerConfig
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.metadata.records import PartitionRecord
+from rayqueue.common.protocol.replica import NO_PROBE
 from rayqueue.errors import RayQueueError
-from rayqueue.metadata.records import PartitionRecord
-from rayqueue.protocol.replica import NO_PROBE
 
 UNKNOWN_OFFSET = -1
 

@@ -19,10 +19,10 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from rayqueue._internal.files import Piece
-from rayqueue._internal.retry_log import RetryLog
+from rayqueue.common.format.log.checkpoint import JournalKey
+from rayqueue.common.util.files import Piece
+from rayqueue.common.util.retry_log import RetryLog
 from rayqueue.errors import RayQueueError
-from rayqueue.format.log.checkpoint import JournalKey
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.storage.journal_file import JournalFile
 from rayqueue.server.storage.journal_replay import JOURNALS_DIRECTORY, remove_unnamed_journals

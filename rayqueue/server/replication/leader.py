@@ -16,7 +16,29 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
-from rayqueue._internal.condition import Condition
+from rayqueue.common.format.batch_header import (
+    DEAD_LETTER_BATCH,
+    DELAYED_BATCH,
+    LOG_APPEND_TIME,
+    NO_PRODUCER,
+    NO_TIMESTAMP,
+    TRANSACTIONAL,
+    BatchHeader,
+    BatchLayout,
+)
+from rayqueue.common.format.ipc import LogBatch
+from rayqueue.common.protocol.controller import AlterPartition
+from rayqueue.common.protocol.replica import (
+    NO_PROBE,
+    Divergence,
+    FollowerIdentity,
+    ProduceBatch,
+    ProduceResult,
+    ReplicaAck,
+    ReplicatePartition,
+)
+from rayqueue.common.protocol.transactions import NO_TRANSACTION
+from rayqueue.common.util.condition import Condition
 from rayqueue.errors import (
     FencedLeaderEpoch,
     InvalidRecord,
@@ -31,28 +53,6 @@ from rayqueue.errors import (
     UnknownLeaderEpoch,
     UnknownSchemaVersion,
 )
-from rayqueue.format.batch_header import (
-    DEAD_LETTER_BATCH,
-    DELAYED_BATCH,
-    LOG_APPEND_TIME,
-    NO_PRODUCER,
-    NO_TIMESTAMP,
-    TRANSACTIONAL,
-    BatchHeader,
-    BatchLayout,
-)
-from rayqueue.format.ipc import LogBatch
-from rayqueue.protocol.controller import AlterPartition
-from rayqueue.protocol.replica import (
-    NO_PROBE,
-    Divergence,
-    FollowerIdentity,
-    ProduceBatch,
-    ProduceResult,
-    ReplicaAck,
-    ReplicatePartition,
-)
-from rayqueue.protocol.transactions import NO_TRANSACTION
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.isr import UNKNOWN_OFFSET, FollowerState, FollowerSubscription, IsrTracker

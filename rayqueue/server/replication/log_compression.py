@@ -13,9 +13,9 @@ import asyncio
 from collections.abc import Callable, Iterator
 from itertools import islice
 
-from rayqueue._internal.backoff import doubled
+from rayqueue.common.format.log.segment import Segment
+from rayqueue.common.util.backoff import doubled
 from rayqueue.errors import CorruptRecord, OffsetOutOfRange, RayQueueError
-from rayqueue.format.log.segment import Segment
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.log_health import Damage, LogHealth
 from rayqueue.server.replication.log_retention import LogRetention

@@ -19,13 +19,13 @@ import logging
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.commands import advised
-from rayqueue.config.topic import TopicConfig
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.log.checkpoint import ANY_OFFSET
+from rayqueue.common.metadata.records import NO_LEADER, UncleanReplica, can_repair_from
+from rayqueue.common.protocol.controller import LogEnd, Resignation, ResignReason
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.commands import advised
 from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError, UnsupportedVersion
-from rayqueue.format.log.checkpoint import ANY_OFFSET
-from rayqueue.metadata.records import NO_LEADER, UncleanReplica, can_repair_from
-from rayqueue.protocol.controller import LogEnd, Resignation, ResignReason
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
+from rayqueue.common.format.tiered.reader import RemoteLogReader
+from rayqueue.common.protocol.replica import CompactionState
 from rayqueue.errors import OffsetOutOfRange, StorageError
-from rayqueue.format.tiered.reader import RemoteLogReader
-from rayqueue.protocol.replica import CompactionState
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.storage.log import Log
 

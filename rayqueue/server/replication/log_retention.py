@@ -23,12 +23,12 @@ from collections.abc import Callable
 from operator import attrgetter
 from typing import NamedTuple
 
-from rayqueue._internal.commands import advised
-from rayqueue.config.topic import RetentionLimits
+from rayqueue.common.config.topic import RetentionLimits
+from rayqueue.common.format.log.transactions import AbortedTransactions
+from rayqueue.common.protocol.backlog import BacklogResult
+from rayqueue.common.protocol.controller import RemotePointer
+from rayqueue.common.util.commands import advised
 from rayqueue.errors import CorruptLog, CorruptRecord, RayQueueError, StorageError
-from rayqueue.format.log.transactions import AbortedTransactions
-from rayqueue.protocol.backlog import BacklogResult
-from rayqueue.protocol.controller import RemotePointer
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.log_health import LogHealth

@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from rayqueue._internal.files import Piece
+from rayqueue.common.format.ipc import LogBatch
+from rayqueue.common.format.log.checkpoint import JournalKey
+from rayqueue.common.util.files import Piece
 from rayqueue.errors import StorageError
-from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log.checkpoint import JournalKey
 from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
 from rayqueue.server.replication.disk_operations import DiskOperations
 from rayqueue.server.replication.journal import Journal, Journals

@@ -36,16 +36,10 @@ import google_crc32c
 import msgspec
 import pyarrow as pa
 
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import (
-    CorruptRecord,
-    ProtocolError,
-    RecordTooLarge,
-    SchemaMismatch,
-)
-from rayqueue.format import codec, ipc
-from rayqueue.format.batch_header import (
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format import codec, ipc
+from rayqueue.common.format.batch_header import (
     COMPRESSION_CODES,
     COMPRESSION_MASK,
     HAS_KEYS,
@@ -59,16 +53,22 @@ from rayqueue.format.batch_header import (
     check_entries,
     parse_entries,
 )
-from rayqueue.format.codec.layouts import describe_message
-from rayqueue.format.codec.types import BatchChecker
-from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log.batches import empty_message, encode_batch, int64_values
-from rayqueue.format.log.projection import layout_converter
-from rayqueue.format.log.record_rules import check_summary
-from rayqueue.format.schema.column_types import offset_width
-from rayqueue.format.schema.log_schema import LogSchema, SchemaHistory
-from rayqueue.format.schema.row_sizes import find_oversized_row
-from rayqueue.protocol.replica import ProduceBatch
+from rayqueue.common.format.codec.layouts import describe_message
+from rayqueue.common.format.codec.types import BatchChecker
+from rayqueue.common.format.ipc import LogBatch
+from rayqueue.common.format.log.batches import empty_message, encode_batch, int64_values
+from rayqueue.common.format.log.projection import layout_converter
+from rayqueue.common.format.log.record_rules import check_summary
+from rayqueue.common.format.schema.column_types import offset_width
+from rayqueue.common.format.schema.log_schema import LogSchema, SchemaHistory
+from rayqueue.common.format.schema.row_sizes import find_oversized_row
+from rayqueue.common.protocol.replica import ProduceBatch
+from rayqueue.errors import (
+    CorruptRecord,
+    ProtocolError,
+    RecordTooLarge,
+    SchemaMismatch,
+)
 
 # The nulls of new fields may make a batch this many times larger, plus a constant. A batch that would grow by more
 # keeps its version. That costs a segment, but the memory for a request stays proportional to its size.

@@ -29,7 +29,15 @@ from typing import Protocol
 
 import msgspec
 
-from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.format.batch_header import OPTIONAL_COLUMNS
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.metadata.records import NO_LEADER, PartitionRecord
+from rayqueue.common.protocol.controller import RemotePointer
+from rayqueue.common.protocol.replica import DiskUsage, LogDescription, ProduceBatch
+from rayqueue.common.protocol.tiering import CommitRemoteLogRequest, read_only_error
 from rayqueue.errors import (
     CorruptRecord,
     FencedLeaderEpoch,
@@ -41,14 +49,6 @@ from rayqueue.errors import (
     StorageError,
     UnknownLeaderEpoch,
 )
-from rayqueue.format.batch_header import OPTIONAL_COLUMNS
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.metadata.records import NO_LEADER, PartitionRecord
-from rayqueue.protocol.controller import RemotePointer
-from rayqueue.protocol.replica import DiskUsage, LogDescription, ProduceBatch
-from rayqueue.protocol.tiering import CommitRemoteLogRequest, read_only_error
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import ControllerChannel
 from rayqueue.server.replication.disk_operations import DiskOperations

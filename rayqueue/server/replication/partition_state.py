@@ -6,12 +6,12 @@ from typing import Protocol
 
 import msgspec
 
-from rayqueue.config.topic import TopicConfig
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.metadata.records import PartitionRecord
+from rayqueue.common.protocol.controller import Endpoint, RemotePointer
+from rayqueue.common.protocol.metrics import Traffic
 from rayqueue.errors import RayQueueError
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.metadata.records import PartitionRecord
-from rayqueue.protocol.controller import Endpoint, RemotePointer
-from rayqueue.protocol.metrics import Traffic
 from rayqueue.server.replication.log_validator import LogValidator
 
 NO_EPOCH = -1

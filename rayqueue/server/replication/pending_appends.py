@@ -8,8 +8,8 @@ from typing import Any
 
 import msgspec
 
+from rayqueue.common.protocol.replica import ProduceBatch, ProduceResult
 from rayqueue.errors import RayQueueError
-from rayqueue.protocol.replica import ProduceBatch, ProduceResult
 from rayqueue.server.replication.log_validator import ValidatedBatch
 from rayqueue.server.replication.producer_quota import Origin
 

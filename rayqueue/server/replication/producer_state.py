@@ -11,6 +11,8 @@ from itertools import islice, takewhile
 
 import msgspec
 
+from rayqueue.common.format.batch_header import CONTROL_BATCH, NO_PRODUCER, SEQUENCE_MODULUS, TRANSACTIONAL, BatchHeader
+from rayqueue.common.protocol.transactions import NO_TRANSACTION, has_ended
 from rayqueue.errors import (
     CorruptRecord,
     InvalidTransactionState,
@@ -19,8 +21,6 @@ from rayqueue.errors import (
     ProducerFenced,
     TooManyProducers,
 )
-from rayqueue.format.batch_header import CONTROL_BATCH, NO_PRODUCER, SEQUENCE_MODULUS, TRANSACTIONAL, BatchHeader
-from rayqueue.protocol.transactions import NO_TRANSACTION, has_ended
 from rayqueue.server.replication.producer_quota import Origin, ProducerQuota
 from rayqueue.server.replication.transaction_index import TransactionIndex, TransactionSnapshot
 

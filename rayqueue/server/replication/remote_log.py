@@ -19,11 +19,11 @@ import logging
 from collections.abc import Callable
 from functools import partial
 
+from rayqueue.common.format.tiered.manifests import RemoteTopic
+from rayqueue.common.format.tiered.reader import MetadataCache, RemoteBatches, RemoteLogReader
+from rayqueue.common.format.tiered.store import ObjectMissing
+from rayqueue.common.protocol.tiering import expired_copy_error
 from rayqueue.errors import CorruptRemoteObject, OffsetOutOfRange, RayQueueError, RemoteStorageError
-from rayqueue.format.tiered.manifests import RemoteTopic
-from rayqueue.format.tiered.reader import MetadataCache, RemoteBatches, RemoteLogReader
-from rayqueue.format.tiered.store import ObjectMissing
-from rayqueue.protocol.tiering import expired_copy_error
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.expiring_cache import ExpiringCache
 from rayqueue.server.replication.partition_state import PartitionState, RemoteState

@@ -6,11 +6,10 @@ import logging
 
 import pyarrow as pa
 
-from rayqueue.errors import BrokerNotAvailable, CorruptRecord, ProtocolError, RayQueueError, from_code
-from rayqueue.net.connection import ClientConnection, Connector
-from rayqueue.net.framing import Buffer
-from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.replica import (
+from rayqueue.common.network.connection import ClientConnection, Connector
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.protocol.controller import Endpoint
+from rayqueue.common.protocol.replica import (
     REPLICATE,
     VERIFY_BATCH,
     FollowerIdentity,
@@ -20,6 +19,7 @@ from rayqueue.protocol.replica import (
     ReplicateResponse,
     VerifyBatchRequest,
 )
+from rayqueue.errors import BrokerNotAvailable, CorruptRecord, ProtocolError, RayQueueError, from_code
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.follower import Follower
 from rayqueue.server.replication.log_validator import parse_log_batches

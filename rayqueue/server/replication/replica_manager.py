@@ -18,27 +18,22 @@ from itertools import islice
 
 import msgspec
 
-from rayqueue._internal.commands import advised
-from rayqueue._internal.files import FileSystem, storage_errors
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.names import INTERNAL_TOPICS
-from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import (
-    CorruptRecord,
-    NotLeaderOrFollower,
-    RayQueueError,
-    RecordTooLarge,
-    StorageError,
-    UnknownTopicOrPartition,
-    UnsupportedVersion,
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.batch_header import (
+    ABORT_MARKER,
+    COMPRESSION_MASK,
+    CONTROL_BATCH,
+    TRANSACTIONAL,
+    BatchLayout,
 )
-from rayqueue.format.batch_header import ABORT_MARKER, COMPRESSION_MASK, CONTROL_BATCH, TRANSACTIONAL, BatchLayout
-from rayqueue.format.ipc import declared_decompressed_size
-from rayqueue.format.log.pruning import ALL_COLUMNS, prune
-from rayqueue.format.log.segment import DATA_SUFFIX, LogSlice
-from rayqueue.format.log.segment_file import segment_offsets
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.metadata.records import (
+from rayqueue.common.format.ipc import declared_decompressed_size
+from rayqueue.common.format.log.pruning import ALL_COLUMNS, prune
+from rayqueue.common.format.log.segment import DATA_SUFFIX, LogSlice
+from rayqueue.common.format.log.segment_file import segment_offsets
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.metadata.records import (
     ClusterRecord,
     ConfigRecord,
     PartitionRecord,
@@ -51,15 +46,26 @@ from rayqueue.metadata.records import (
     SchemaRecord,
     SettingsRecord,
 )
-from rayqueue.metadata.state import ClusterState, Topic
-from rayqueue.net.connection import Connector
-from rayqueue.net.framing import Buffer
-from rayqueue.protocol.controller import Endpoint
-from rayqueue.protocol.metrics import ReplicaMetrics
-from rayqueue.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, MappedReads, ProduceBatch, ProduceResult
-from rayqueue.protocol.transactions import PartitionMarker
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Caller
+from rayqueue.common.metadata.state import ClusterState, Topic
+from rayqueue.common.network.connection import Connector
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.protocol.controller import Endpoint
+from rayqueue.common.protocol.metrics import ReplicaMetrics
+from rayqueue.common.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, MappedReads, ProduceBatch, ProduceResult
+from rayqueue.common.protocol.transactions import PartitionMarker
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Caller
+from rayqueue.common.util.commands import advised
+from rayqueue.common.util.files import FileSystem, storage_errors
+from rayqueue.errors import (
+    CorruptRecord,
+    NotLeaderOrFollower,
+    RayQueueError,
+    RecordTooLarge,
+    StorageError,
+    UnknownTopicOrPartition,
+    UnsupportedVersion,
+)
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.replication.context import Callbacks, ReplicaContext, TokenBucket
 from rayqueue.server.replication.controller_channel import CallController, ControllerChannel, PartitionKey

@@ -31,11 +31,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from rayqueue._internal.files import replace_file
+from rayqueue.common.format.log.batches import check_leading_batches
+from rayqueue.common.format.log.segment import CorruptIndex, InvalidMessage, Segment
+from rayqueue.common.protocol import metrics
+from rayqueue.common.util.files import replace_file
 from rayqueue.errors import CorruptRecord, RayQueueError
-from rayqueue.format.log.batches import check_leading_batches
-from rayqueue.format.log.segment import CorruptIndex, InvalidMessage, Segment
-from rayqueue.protocol import metrics
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.controller_channel import PartitionKey
 from rayqueue.server.replication.log_health import Damage

@@ -6,7 +6,7 @@ import statistics
 import time
 from collections import deque
 
-from rayqueue.protocol.metrics import Histogram
+from rayqueue.common.protocol.metrics import Histogram
 
 # A larger fsync measures the disk's throughput, which any bulk load exhausts, instead of its latency.
 MAX_SMALL_SYNC_BYTES = 1 << 20

@@ -11,8 +11,8 @@ from operator import attrgetter
 
 import msgspec
 
-from rayqueue.format.batch_header import ABORT_MARKER, CONTROL_BATCH, BatchHeader
-from rayqueue.format.log.transactions import AbortedTransaction, AbortedTransactions
+from rayqueue.common.format.batch_header import ABORT_MARKER, CONTROL_BATCH, BatchHeader
+from rayqueue.common.format.log.transactions import AbortedTransaction, AbortedTransactions
 
 NO_MARKER = 2**63 - 1
 

@@ -9,11 +9,11 @@ from functools import partial
 from operator import attrgetter
 from typing import Any
 
-from rayqueue.config.names import INTERNAL_TOPICS
+from rayqueue.common.config.names import INTERNAL_TOPICS
+from rayqueue.common.format.batch_header import CONTROL_BATCH, DEAD_LETTER_BATCH, TRANSACTIONAL, parse_entries
+from rayqueue.common.format.ipc import LogBatch
+from rayqueue.common.format.log.segment import NEVER_MS, LogSlice
 from rayqueue.errors import CorruptRecord, RayQueueError, StorageError
-from rayqueue.format.batch_header import CONTROL_BATCH, DEAD_LETTER_BATCH, TRANSACTIONAL, parse_entries
-from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log.segment import NEVER_MS, LogSlice
 from rayqueue.server.replication import durability
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.disk_operations import DiskOperations

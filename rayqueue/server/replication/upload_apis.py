@@ -5,11 +5,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from rayqueue.common.format import codec
+from rayqueue.common.format.batch_header import ENTRY_SIZE, entry_at
+from rayqueue.common.protocol import tiering as rpc
+from rayqueue.common.protocol.api import Empty
 from rayqueue.errors import CorruptRecord
-from rayqueue.format import codec
-from rayqueue.format.batch_header import ENTRY_SIZE, entry_at
-from rayqueue.protocol import tiering as rpc
-from rayqueue.protocol.api import Empty
 from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.network.server import Server
 from rayqueue.server.replication.partition import FetchIsolation

@@ -17,10 +17,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
+from rayqueue.common.schemas.subjects import ALL_SUBJECTS, Registry, SubjectVersion, topic_of
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Action, Caller
 from rayqueue.errors import TopicAuthorizationFailed
-from rayqueue.schema_registry.subjects import ALL_SUBJECTS, Registry, SubjectVersion, topic_of
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Action, Caller
 from rayqueue.server.network.scheduler import in_steps
 
 

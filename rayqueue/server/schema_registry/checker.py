@@ -27,8 +27,8 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from rayqueue.common.schemas.subjects import Compatibility, CompatibilityPolicy, LinkedSchema
 from rayqueue.errors import BrokerNotAvailable, InvalidSchema, MissingDependency
-from rayqueue.schema_registry.subjects import Compatibility, CompatibilityPolicy, LinkedSchema
 
 log = logging.getLogger(__name__)
 

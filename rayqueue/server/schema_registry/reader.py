@@ -5,16 +5,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from rayqueue._internal.dependencies import SCHEMA_PARSERS
+from rayqueue.common.protocol import registry as rpc
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.schemas.subjects import Registry, SubjectVersion
+from rayqueue.common.security.caller import Caller
+from rayqueue.common.util.dependencies import SCHEMA_PARSERS
 from rayqueue.errors import BrokerNotAvailable, SchemaNotFound, SubjectNotFound, SubjectVersionNotFound
-from rayqueue.protocol import registry as rpc
-from rayqueue.protocol.api import Empty
-from rayqueue.schema_registry.subjects import Registry, SubjectVersion
-from rayqueue.security.caller import Caller
-from rayqueue.server.cluster_service import METADATA_WAIT_S
+from rayqueue.server.cluster.cluster_service import METADATA_WAIT_S
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.scheduler import in_steps
-from rayqueue.server.process import ServerProcess
 from rayqueue.server.schema_registry import access
 
 # After this time, the client should ask another broker.

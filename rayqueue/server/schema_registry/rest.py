@@ -19,10 +19,10 @@ from urllib.parse import parse_qsl, unquote
 import msgspec
 
 from rayqueue import errors
-from rayqueue.protocol import registry as rpc
-from rayqueue.protocol.api import Name
-from rayqueue.schema_registry.schemas import SchemaType
-from rayqueue.schema_registry.subjects import (
+from rayqueue.common.protocol import registry as rpc
+from rayqueue.common.protocol.api import Name
+from rayqueue.common.schemas.schemas import SchemaType
+from rayqueue.common.schemas.subjects import (
     ALL_SUBJECTS,
     LATEST_VERSION,
     MAX_ID,
@@ -36,12 +36,12 @@ from rayqueue.schema_registry.subjects import (
     StoredSchema,
     SubjectVersion,
 )
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Caller
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Caller
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.http import HttpConnection, HttpError, HttpRequest, HttpResponse
 from rayqueue.server.network.scheduler import in_steps
-from rayqueue.server.process import ServerProcess
 from rayqueue.server.schema_registry import access
 from rayqueue.server.schema_registry.reader import RegistryReader
 from rayqueue.server.schema_registry.writer import Import, NewSchema, RegistryWriter

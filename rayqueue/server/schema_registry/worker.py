@@ -11,10 +11,10 @@ import warnings
 
 import msgspec
 
+from rayqueue.common.schemas.checks import MAX_PROBLEM_CHARACTERS, MAX_PROBLEMS, ParsedSchema, load_parser
+from rayqueue.common.schemas.schemas import ResolvedSchema
+from rayqueue.common.schemas.subjects import resolve
 from rayqueue.errors import InvalidSchema, MissingDependency
-from rayqueue.schema_registry.checks import MAX_PROBLEM_CHARACTERS, MAX_PROBLEMS, ParsedSchema, load_parser
-from rayqueue.schema_registry.schemas import ResolvedSchema
-from rayqueue.schema_registry.subjects import resolve
 from rayqueue.server.schema_registry.checker import (
     MAX_MEMORY_BYTES,
     NEW_SCHEMA_ID,

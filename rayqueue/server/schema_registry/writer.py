@@ -9,19 +9,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from rayqueue.errors import (
-    BrokerNotAvailable,
-    IncompatibleSchema,
-    InvalidSchema,
-    RequestTimeout,
-    SchemaNotFound,
-    SubjectChanged,
-)
-from rayqueue.protocol import registry as rpc
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.controller import ChangeResponse
-from rayqueue.schema_registry.schemas import SchemaType
-from rayqueue.schema_registry.subjects import (
+from rayqueue.common.protocol import registry as rpc
+from rayqueue.common.protocol.api import Api
+from rayqueue.common.protocol.controller import ChangeResponse
+from rayqueue.common.schemas.schemas import SchemaType
+from rayqueue.common.schemas.subjects import (
     MAX_SCHEMA_BYTES,
     MAX_VERSIONS,
     LinkedSchema,
@@ -30,8 +22,16 @@ from rayqueue.schema_registry.subjects import (
     StoredSchema,
     SubjectVersion,
 )
+from rayqueue.errors import (
+    BrokerNotAvailable,
+    IncompatibleSchema,
+    InvalidSchema,
+    RequestTimeout,
+    SchemaNotFound,
+    SubjectChanged,
+)
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.controller.registry import check_mode
-from rayqueue.server.process import ServerProcess
 from rayqueue.server.schema_registry.checker import NEW_SCHEMA_ID, CheckRequest, SchemaChecker
 from rayqueue.server.schema_registry.reader import RegistryReader
 

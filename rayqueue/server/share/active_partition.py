@@ -13,25 +13,25 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.condition import Condition
-from rayqueue._internal.retry_log import RetryLog
-from rayqueue._internal.validation import validate
-from rayqueue.config.clients import BY_DURATION
-from rayqueue.config.group import GroupConfig
-from rayqueue.errors import NotLeaderOrFollower, RayQueueError, RequestTimeout
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.share import (
+from rayqueue.common.config.clients import BY_DURATION
+from rayqueue.common.config.group import GroupConfig
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.share import (
     LOAD_SHARE_STATE,
     WRITE_SHARE_STATE,
     LoadShareStateRequest,
     StateBatch,
     WriteShareStateRequest,
 )
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.condition import Condition
+from rayqueue.common.util.retry_log import RetryLog
+from rayqueue.common.util.validation import validate
+from rayqueue.errors import NotLeaderOrFollower, RayQueueError, RequestTimeout
+from rayqueue.server.cluster.shard_client import CoordinatorCaller
 from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext
 from rayqueue.server.replication.log_queries import offset_for_timestamp
 from rayqueue.server.replication.partition import FetchIsolation, Partition
-from rayqueue.server.shard_client import CoordinatorCaller
 from rayqueue.server.share.delayed_puts import find_delayed_puts
 from rayqueue.server.share.share_partition import BATCHES_PER_STEP, Now, SharePartition
 

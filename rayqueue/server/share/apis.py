@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from time import perf_counter
 
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.network.framing import Buffer
+from rayqueue.common.protocol import share as rpc
+from rayqueue.common.security.quotas import QuotaType
 from rayqueue.errors import ProtocolError
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.net.framing import Buffer
-from rayqueue.protocol import share as rpc
-from rayqueue.security.quotas import QuotaType
 from rayqueue.server.network.native import NativeSession
 from rayqueue.server.network.quotas import to_throttle_ms
 from rayqueue.server.network.server import Server

@@ -25,12 +25,11 @@ from itertools import pairwise
 from operator import attrgetter
 from typing import Any
 
-from rayqueue.config.group import DEFAULT_DELIVERY_LIMIT
-from rayqueue.config.names import SHARE_STATE_TOPIC
-from rayqueue.errors import FencedLeaderEpoch, FencedStateEpoch, ProtocolError, UnknownTopicOrPartition
-from rayqueue.protocol.api import MAX_CHANGED_PARTITIONS, Empty
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.share import (
+from rayqueue.common.config.group import DEFAULT_DELIVERY_LIMIT
+from rayqueue.common.config.names import SHARE_STATE_TOPIC
+from rayqueue.common.protocol.api import MAX_CHANGED_PARTITIONS, Empty
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.share import (
     AlterShareOffsetsRequest,
     FailingRecords,
     LoadShareStateRequest,
@@ -43,6 +42,7 @@ from rayqueue.protocol.share import (
     StateBatch,
     WriteShareStateRequest,
 )
+from rayqueue.errors import FencedLeaderEpoch, FencedStateEpoch, ProtocolError, UnknownTopicOrPartition
 from rayqueue.server.coordinator_runtime.records import RecordCodec, StoredStruct
 from rayqueue.server.coordinator_runtime.shard import CoordinatorShard
 from rayqueue.server.share.share_partition import add_receipt

@@ -8,20 +8,20 @@ from __future__ import annotations
 import logging
 from functools import partial
 
-from rayqueue.config.group import SOURCES_SETTING
+from rayqueue.common.config.group import SOURCES_SETTING
+from rayqueue.common.format.batch_header import NO_PRODUCER, entry_at
+from rayqueue.common.format.codec import write_message
+from rayqueue.common.format.log.runs import read_all
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.protocol import replica as rpc
+from rayqueue.common.protocol.dead_letters import Failure, RecordContent, build_dead_letter, original_headers
+from rayqueue.common.protocol.kafka.json_records import JsonCodec
+from rayqueue.common.protocol.share import StateBatch
 from rayqueue.errors import InvalidGroup, NotLeaderOrFollower, RecordTooLarge, check_code
-from rayqueue.format.batch_header import NO_PRODUCER, entry_at
-from rayqueue.format.codec import write_message
-from rayqueue.format.log.runs import read_all
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.protocol import replica as rpc
-from rayqueue.protocol.dead_letters import Failure, RecordContent, build_dead_letter, original_headers
-from rayqueue.protocol.kafka.json_records import JsonCodec
-from rayqueue.protocol.share import StateBatch
+from rayqueue.server.cluster.peers import PeerConnections
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.controller.queues import check_dead_letter_topic
-from rayqueue.server.peers import PeerConnections
-from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.partition import FetchIsolation, Partition
 from rayqueue.server.share.reader import ShareReader

@@ -18,7 +18,7 @@ from __future__ import annotations
 from functools import partial
 from itertools import islice
 
-from rayqueue.format.batch_header import DELAYED_BATCH
+from rayqueue.common.format.batch_header import DELAYED_BATCH
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.share.share_partition import DelayedRecords
 from rayqueue.server.storage.log import Log

@@ -17,7 +17,23 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
-from rayqueue.config.group import MAX_RECORD_LOCKS, GroupConfig
+from rayqueue.common.config.group import MAX_RECORD_LOCKS, GroupConfig
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.metadata.records import GroupConfigRecord, Record, SettingsRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.network.framing import SMALL_FRAME_BYTES
+from rayqueue.common.protocol.controller import DeleteTopicsRequest
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.replica import ProduceBatch
+from rayqueue.common.protocol.share import (
+    MAX_ERROR_CHARACTERS,
+    MAX_MEMBER_ID_BYTES,
+    NO_SEQUENCE,
+    Acknowledgement,
+    AcknowledgeType,
+    Withheld,
+)
+from rayqueue.common.security.quotas import QuotaType
 from rayqueue.errors import (
     InvalidGroup,
     InvalidTopic,
@@ -27,22 +43,6 @@ from rayqueue.errors import (
     RecordTooLarge,
     UnknownTopicOrPartition,
 )
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.metadata.records import GroupConfigRecord, Record, SettingsRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.net.framing import SMALL_FRAME_BYTES
-from rayqueue.protocol.controller import DeleteTopicsRequest
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.replica import ProduceBatch
-from rayqueue.protocol.share import (
-    MAX_ERROR_CHARACTERS,
-    MAX_MEMBER_ID_BYTES,
-    NO_SEQUENCE,
-    Acknowledgement,
-    AcknowledgeType,
-    Withheld,
-)
-from rayqueue.security.quotas import QuotaType
 from rayqueue.server.groups.group import check_id
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.network.scheduler import ITEMS_PER_STEP, in_steps

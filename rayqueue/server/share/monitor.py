@@ -10,10 +10,10 @@ import asyncio
 from collections.abc import Iterator
 from heapq import nlargest
 
-from rayqueue.protocol import health
-from rayqueue.protocol.dead_letters import TRACEBACK_SEPARATOR
-from rayqueue.protocol.groups import process_of_member
-from rayqueue.protocol.health import QueueReport, ShareProblem
+from rayqueue.common.protocol import health
+from rayqueue.common.protocol.dead_letters import TRACEBACK_SEPARATOR
+from rayqueue.common.protocol.groups import process_of_member
+from rayqueue.common.protocol.health import QueueReport, ShareProblem
 from rayqueue.server.network.scheduler import in_steps
 from rayqueue.server.share.active_partition import ActiveSharePartition
 from rayqueue.server.share.manager import SharePartitionManager

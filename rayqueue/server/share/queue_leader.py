@@ -15,9 +15,9 @@ import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 
+from rayqueue.common.format.batch_header import BatchHeader
+from rayqueue.common.protocol.share import QueueSizeResponse
 from rayqueue.errors import QueueFull, RayQueueError, RequestTimeout
-from rayqueue.format.batch_header import BatchHeader
-from rayqueue.protocol.share import QueueSizeResponse
 from rayqueue.server.replication.context import TICK_INTERVAL_S, ReplicaContext, TokenBucket
 from rayqueue.server.replication.partition import FetchIsolation
 from rayqueue.server.share.active_partition import COORDINATOR_WAIT_S, ActiveSharePartition

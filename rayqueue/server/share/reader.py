@@ -14,9 +14,8 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from rayqueue.errors import CorruptRecord, OffsetOutOfRange
-from rayqueue.format import codec, ipc
-from rayqueue.format.batch_header import (
+from rayqueue.common.format import codec, ipc
+from rayqueue.common.format.batch_header import (
     COMPRESSION_MASK,
     CONTROL_BATCH,
     ENTRY_SIZE,
@@ -26,9 +25,10 @@ from rayqueue.format.batch_header import (
     pack_entry,
     parse_entries,
 )
-from rayqueue.format.log.batches import decode, encode_batch, message_size, offsets_of, unpack_entries
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.format.schema.log_schema import SchemaHistory
+from rayqueue.common.format.log.batches import decode, encode_batch, message_size, offsets_of, unpack_entries
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.expiring_cache import ExpiringCache
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition, ReadBounds

@@ -60,10 +60,8 @@ from typing import NamedTuple
 
 from msgspec.structs import astuple
 
-from rayqueue._internal.backoff import doubled
-from rayqueue.config.group import DEFAULT_DELIVERY_LIMIT, MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
-from rayqueue.errors import InvalidRecordState, ProtocolError, RayQueueError
-from rayqueue.protocol.share import (
+from rayqueue.common.config.group import DEFAULT_DELIVERY_LIMIT, MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, GroupConfig
+from rayqueue.common.protocol.share import (
     CLOSING_DELAY,
     NO_SEQUENCE,
     RETRY_DELAY,
@@ -75,6 +73,8 @@ from rayqueue.protocol.share import (
     StateBatch,
     Withheld,
 )
+from rayqueue.common.util.backoff import doubled
+from rayqueue.errors import InvalidRecordState, ProtocolError, RayQueueError
 from rayqueue.server.share.worker_health import NO_ATTEMPTS, RECONNECT_MS, Attempts, WorkerHealth
 
 AVAILABLE = RecordState.AVAILABLE

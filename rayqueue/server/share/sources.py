@@ -15,13 +15,13 @@ write any bytes there, and a reader of the dead letters may unpickle them.
 
 from __future__ import annotations
 
-from rayqueue.config.group import SOURCES_SETTING
-from rayqueue.config.names import dead_letter_queue_name
-from rayqueue.config.topic import split_list
+from rayqueue.common.config.group import SOURCES_SETTING
+from rayqueue.common.config.names import dead_letter_queue_name
+from rayqueue.common.config.topic import split_list
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.security.acls import Operation, ResourceType
+from rayqueue.common.security.caller import Caller, describe_denial
 from rayqueue.errors import InvalidGroup, TopicAuthorizationFailed
-from rayqueue.metadata.state import ClusterState
-from rayqueue.security.acls import Operation, ResourceType
-from rayqueue.security.caller import Caller, describe_denial
 
 TOPIC = ResourceType.TOPIC
 

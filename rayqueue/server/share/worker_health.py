@@ -28,8 +28,8 @@ from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple
 
-from rayqueue._internal.backoff import doubled
-from rayqueue.config.group import GroupConfig
+from rayqueue.common.config.group import GroupConfig
+from rayqueue.common.util.backoff import doubled
 
 FIRST_PAUSE_MS = 100
 MAX_PAUSE_MS = 1_000  # It is short, because the worker may only have met bad items.

@@ -42,9 +42,8 @@ import numpy as np
 import numpy.typing as npt
 import pyarrow as pa
 
-from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
-from rayqueue.format import ipc
-from rayqueue.format.batch_header import (
+from rayqueue.common.format import ipc
+from rayqueue.common.format.batch_header import (
     COMPRESSION_CODES,
     COMPRESSION_MASK,
     CONTROL_BATCH,
@@ -59,7 +58,7 @@ from rayqueue.format.batch_header import (
     BatchLayout,
     parse_entries,
 )
-from rayqueue.format.log.batches import (
+from rayqueue.common.format.log.batches import (
     Entries,
     Offsets,
     check_crc,
@@ -71,10 +70,11 @@ from rayqueue.format.log.batches import (
     unpack_entries,
     with_offsets,
 )
-from rayqueue.format.log.projection import layout_converter
-from rayqueue.format.log.segment import NEVER_MS, LogSlice, Segment, SegmentWriter
-from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
-from rayqueue.format.schema.column_types import boolean_array, validity, value_offsets
+from rayqueue.common.format.log.projection import layout_converter
+from rayqueue.common.format.log.segment import NEVER_MS, LogSlice, Segment, SegmentWriter
+from rayqueue.common.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.common.format.schema.column_types import boolean_array, validity, value_offsets
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.server.storage.compression import compress_segment
 from rayqueue.server.storage.log import Log
 

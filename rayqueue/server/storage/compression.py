@@ -27,11 +27,11 @@ import errno
 import sys
 from collections.abc import Iterator
 
+from rayqueue.common.format.batch_header import ENTRY_SIZE
+from rayqueue.common.format.log import seekable
+from rayqueue.common.format.log.segment import Segment
+from rayqueue.common.format.log.segment_file import CompressedCopy
 from rayqueue.errors import OffsetOutOfRange, StorageError
-from rayqueue.format.batch_header import ENTRY_SIZE
-from rayqueue.format.log import seekable
-from rayqueue.format.log.segment import Segment
-from rayqueue.format.log.segment_file import CompressedCopy
 from rayqueue.server.storage.log import Log
 
 # A segment whose batches are larger on average stays plain, so that consumers can map it without a copy.

@@ -28,9 +28,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from rayqueue._internal.files import MAX_RESERVE_SHARE, FileSystem, Space, storage_errors
+from rayqueue.common.protocol.health import FULL_DISK_ADVICE
+from rayqueue.common.util.files import MAX_RESERVE_SHARE, FileSystem, Space, storage_errors
 from rayqueue.errors import StorageError
-from rayqueue.protocol.health import FULL_DISK_ADVICE
 
 LOW_SPACE = 2
 HELD_LEADER_SPACE = 1.5

@@ -34,9 +34,8 @@ from operator import itemgetter
 
 import numpy as np
 
-from rayqueue.errors import StorageError
-from rayqueue.format import ipc
-from rayqueue.format.batch_header import (
+from rayqueue.common.format import ipc
+from rayqueue.common.format.batch_header import (
     CONTROL_BATCH,
     MAX_BATCH_OFFSETS,
     SPARSE_BATCH,
@@ -44,8 +43,9 @@ from rayqueue.format.batch_header import (
     BatchLayout,
     parse_entries,
 )
-from rayqueue.format.log.batches import Entries, empty_message, gap_batch
-from rayqueue.format.log.segment import Segment
+from rayqueue.common.format.log.batches import Entries, empty_message, gap_batch
+from rayqueue.common.format.log.segment import Segment
+from rayqueue.errors import StorageError
 from rayqueue.server.storage.log import Log
 
 # Ascending, disjoint ranges of offsets whose items are all finished. The end of each range is exclusive.

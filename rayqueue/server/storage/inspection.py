@@ -19,10 +19,8 @@ from typing import NamedTuple
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.files import OsFiles, replace_file, storage_errors
-from rayqueue.errors import CorruptLog, StorageError
-from rayqueue.format import ipc
-from rayqueue.format.batch_header import (
+from rayqueue.common.format import ipc
+from rayqueue.common.format.batch_header import (
     ENTRY_SIZE,
     MAX_BATCH_OFFSETS,
     SPARSE_BATCH,
@@ -32,8 +30,8 @@ from rayqueue.format.batch_header import (
     entry_is_valid,
     parse_entries,
 )
-from rayqueue.format.log.batches import gap_batch, offsets_of
-from rayqueue.format.log.checkpoint import (
+from rayqueue.common.format.log.batches import gap_batch, offsets_of
+from rayqueue.common.format.log.checkpoint import (
     CHECKPOINT_FILE,
     SNAPSHOT_SUFFIX,
     Checkpoint,
@@ -44,7 +42,7 @@ from rayqueue.format.log.checkpoint import (
     read_checkpoint,
     write_checkpoint,
 )
-from rayqueue.format.log.segment import (
+from rayqueue.common.format.log.segment import (
     DATA_SUFFIX,
     INDEX_SUFFIX,
     InvalidMessage,
@@ -52,20 +50,22 @@ from rayqueue.format.log.segment import (
     SegmentScanner,
     SegmentWriter,
 )
-from rayqueue.format.log.segment_file import (
+from rayqueue.common.format.log.segment_file import (
     COMPRESSED_SUFFIX,
     CompressedCopy,
     SegmentFile,
     install_copies,
     segment_offsets,
 )
-from rayqueue.format.schema.schemas import (
+from rayqueue.common.format.schema.schemas import (
     DEFAULT_SCHEMA,
     deserialize_schema,
     is_sparse_schema,
     serialize_schema,
     sparse_schema,
 )
+from rayqueue.common.util.files import OsFiles, replace_file, storage_errors
+from rayqueue.errors import CorruptLog, StorageError
 from rayqueue.server.storage.journal_replay import JournalReplay
 
 STAGING_SUFFIX = ".salvage"

@@ -41,7 +41,7 @@ from typing import NamedTuple
 
 import google_crc32c
 
-from rayqueue._internal.files import AppendFile, FileSystem, OverwriteFile, sync_file
+from rayqueue.common.util.files import AppendFile, FileSystem, OverwriteFile, sync_file
 
 MAGIC = b"RQJOURN1"
 MARKER_BYTES = 16

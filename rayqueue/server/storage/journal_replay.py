@@ -26,9 +26,7 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from rayqueue._internal.files import FileSystem
-from rayqueue.errors import CorruptLog
-from rayqueue.format.log.checkpoint import (
+from rayqueue.common.format.log.checkpoint import (
     Checkpoint,
     JournalKey,
     marker_path,
@@ -36,8 +34,10 @@ from rayqueue.format.log.checkpoint import (
     read_checkpoint,
     write_checkpoint,
 )
-from rayqueue.format.log.segment import DATA_SUFFIX
-from rayqueue.format.log.segment_file import SegmentFile, segment_offsets
+from rayqueue.common.format.log.segment import DATA_SUFFIX
+from rayqueue.common.format.log.segment_file import SegmentFile, segment_offsets
+from rayqueue.common.util.files import FileSystem
+from rayqueue.errors import CorruptLog
 from rayqueue.server.storage.journal_file import Entry, JournalContent, read_journal
 
 JOURNALS_DIRECTORY = "journals"

@@ -78,11 +78,9 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
-from rayqueue._internal.files import RESOURCE_ERRORS, FileSystem, Piece, replace_file, storage_errors
-from rayqueue.config.topic import SEGMENTS_PER_RETENTION_LIMIT, TopicConfig
-from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
-from rayqueue.format import ipc
-from rayqueue.format.batch_header import (
+from rayqueue.common.config.topic import SEGMENTS_PER_RETENTION_LIMIT, TopicConfig
+from rayqueue.common.format import ipc
+from rayqueue.common.format.batch_header import (
     ENTRY_SIZE,
     LAYOUT_ATTRIBUTES,
     NO_TIMESTAMP,
@@ -93,9 +91,9 @@ from rayqueue.format.batch_header import (
     pack_entry,
     parse_valid_entries,
 )
-from rayqueue.format.ipc import LogBatch
-from rayqueue.format.log import checkpoint as checkpoints
-from rayqueue.format.log.batches import (
+from rayqueue.common.format.ipc import LogBatch
+from rayqueue.common.format.log import checkpoint as checkpoints
+from rayqueue.common.format.log.batches import (
     Entries,
     Offsets,
     check_leading_batches,
@@ -104,9 +102,9 @@ from rayqueue.format.log.batches import (
     is_gap,
     unpack_entries,
 )
-from rayqueue.format.log.checkpoint import ANY_OFFSET, Checkpoint, JournalKey, marker_path
-from rayqueue.format.log.runs import read_runs
-from rayqueue.format.log.segment import (
+from rayqueue.common.format.log.checkpoint import ANY_OFFSET, Checkpoint, JournalKey, marker_path
+from rayqueue.common.format.log.runs import read_runs
+from rayqueue.common.format.log.segment import (
     CorruptIndex,
     InvalidMessage,
     LogSlice,
@@ -114,11 +112,13 @@ from rayqueue.format.log.segment import (
     SegmentWriter,
     SplitPoints,
 )
-from rayqueue.format.log.segment_file import CompressedCopy, install_copies
-from rayqueue.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.schema.schemas import serialize_schema
-from rayqueue.protocol.health import FULL_DISK_ADVICE
+from rayqueue.common.format.log.segment_file import CompressedCopy, install_copies
+from rayqueue.common.format.log.transactions import NO_ABORTED_TRANSACTIONS, AbortedTransactions
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.format.schema.schemas import serialize_schema
+from rayqueue.common.protocol.health import FULL_DISK_ADVICE
+from rayqueue.common.util.files import RESOURCE_ERRORS, FileSystem, Piece, replace_file, storage_errors
+from rayqueue.errors import CorruptRecord, OffsetOutOfRange, StorageError
 from rayqueue.server.storage.journal_replay import JournalReplay
 from rayqueue.server.storage.pin import LogPin
 from rayqueue.server.storage.recovery import DROPPED_SUFFIX, RecoveredLog, recover

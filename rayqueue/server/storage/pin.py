@@ -19,10 +19,10 @@ from bisect import bisect_right
 from collections.abc import Sequence
 from operator import attrgetter
 
-from rayqueue._internal.files import FileSystem, ReadFile
+from rayqueue.common.format.log.segment import CorruptIndex, LogSlice, Segment
+from rayqueue.common.format.log.segment_file import SegmentFile
+from rayqueue.common.util.files import FileSystem, ReadFile
 from rayqueue.errors import CorruptRecord, StorageError
-from rayqueue.format.log.segment import CorruptIndex, LogSlice, Segment
-from rayqueue.format.log.segment_file import SegmentFile
 
 logger = logging.getLogger(__name__)
 

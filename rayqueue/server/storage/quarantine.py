@@ -26,11 +26,9 @@ from collections.abc import Iterator
 from operator import attrgetter
 from typing import NamedTuple
 
-from rayqueue._internal.files import FileSystem, replace_file, storage_errors, sync_file
-from rayqueue.errors import CorruptLog
-from rayqueue.format import ipc
-from rayqueue.format.batch_header import BatchHeader
-from rayqueue.format.log.checkpoint import (
+from rayqueue.common.format import ipc
+from rayqueue.common.format.batch_header import BatchHeader
+from rayqueue.common.format.log.checkpoint import (
     CHECKPOINT_FILE,
     Checkpoint,
     encode_checkpoint,
@@ -38,8 +36,10 @@ from rayqueue.format.log.checkpoint import (
     offset_path,
     read_checkpoint,
 )
-from rayqueue.format.log.segment import DATA_SUFFIX, InvalidMessage, SegmentScanner
-from rayqueue.format.log.segment_file import SegmentFile, segment_offsets
+from rayqueue.common.format.log.segment import DATA_SUFFIX, InvalidMessage, SegmentScanner
+from rayqueue.common.format.log.segment_file import SegmentFile, segment_offsets
+from rayqueue.common.util.files import FileSystem, replace_file, storage_errors, sync_file
+from rayqueue.errors import CorruptLog
 from rayqueue.server.storage.journal_replay import JournalReplay
 from rayqueue.server.storage.log import DELETED_SUFFIX, Log, delete_log, remove_directory, remove_marker
 

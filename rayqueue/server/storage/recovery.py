@@ -28,10 +28,8 @@ import msgspec
 import numpy as np
 import pyarrow as pa
 
-from rayqueue._internal.files import RESOURCE_ERRORS, TEMPORARY_SUFFIX, FileSystem
-from rayqueue.errors import CorruptLog
-from rayqueue.format import ipc
-from rayqueue.format.batch_header import (
+from rayqueue.common.format import ipc
+from rayqueue.common.format.batch_header import (
     ENTRY_SIZE,
     NO_TIMESTAMP,
     BatchLayout,
@@ -39,8 +37,8 @@ from rayqueue.format.batch_header import (
     count_valid_entries,
     parse_entries,
 )
-from rayqueue.format.log.batches import Entries, unpack_entries
-from rayqueue.format.log.checkpoint import (
+from rayqueue.common.format.log.batches import Entries, unpack_entries
+from rayqueue.common.format.log.checkpoint import (
     ANY_OFFSET,
     Checkpoint,
     create_marker,
@@ -50,10 +48,12 @@ from rayqueue.format.log.checkpoint import (
     remove_snapshots_above,
     write_checkpoint,
 )
-from rayqueue.format.log.segment import DATA_SUFFIX, INDEX_SUFFIX, InvalidMessage, Segment, SegmentScanner
-from rayqueue.format.log.segment_file import COMPRESSED_SUFFIX, SegmentFile, segment_offsets
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.schema.schema_changes import UNTYPED_VERSION
+from rayqueue.common.format.log.segment import DATA_SUFFIX, INDEX_SUFFIX, InvalidMessage, Segment, SegmentScanner
+from rayqueue.common.format.log.segment_file import COMPRESSED_SUFFIX, SegmentFile, segment_offsets
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.format.schema.schema_changes import UNTYPED_VERSION
+from rayqueue.common.util.files import RESOURCE_ERRORS, TEMPORARY_SUFFIX, FileSystem
+from rayqueue.errors import CorruptLog
 from rayqueue.server.storage.journal_replay import JournalReplay
 
 DROPPED_SUFFIX = ".dropped-"

@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from rayqueue.config.topic import RetentionLimits
+from rayqueue.common.config.topic import RetentionLimits
+from rayqueue.common.format.log.segment import Segment
 from rayqueue.errors import CorruptRecord
-from rayqueue.format.log.segment import Segment
 from rayqueue.server.storage.log import Log
 
 _BATCH_FIELDS = ["last_offset", "position", "length", "max_timestamp"]

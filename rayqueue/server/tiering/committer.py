@@ -21,16 +21,16 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from msgspec.structs import replace
 
-from rayqueue._internal.dependencies import ICEBERG
-from rayqueue.config.iceberg import CatalogLocation, catalog_location, missing_catalog_message
-from rayqueue.config.topic import TopicConfig
+from rayqueue.common.config.iceberg import CatalogLocation, catalog_location, missing_catalog_message
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.format.tiered.manifests import Manifest, RemoteTopic, TableState
+from rayqueue.common.format.tiered.store import ObjectExists, optional_cleanup
+from rayqueue.common.metadata.records import RemoteLogRecord
+from rayqueue.common.metadata.state import Topic
+from rayqueue.common.protocol.tiering import CheckCatalogRequest
+from rayqueue.common.util.dependencies import ICEBERG
 from rayqueue.errors import RemoteStorageError
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, TableState
-from rayqueue.format.tiered.store import ObjectExists, optional_cleanup
-from rayqueue.metadata.records import RemoteLogRecord
-from rayqueue.metadata.state import Topic
-from rayqueue.protocol.tiering import CheckCatalogRequest
 from rayqueue.server.tiering.remote_files import CommittedManifests, ManifestServices
 
 if TYPE_CHECKING:  # pyiceberg is optional.

@@ -14,11 +14,11 @@ import logging
 
 from msgspec.structs import replace
 
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.format.tiered.manifests import DataFile, Manifest, RemoteTopic, RetiredFile, start_offset_of
+from rayqueue.common.format.tiered.parquet_files import describe_file
+from rayqueue.common.protocol.controller import RemotePointer
 from rayqueue.errors import CorruptRemoteObject
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.tiered.manifests import DataFile, Manifest, RemoteTopic, RetiredFile, start_offset_of
-from rayqueue.format.tiered.parquet_files import describe_file
-from rayqueue.protocol.controller import RemotePointer
 
 log = logging.getLogger(__name__)
 

@@ -26,13 +26,13 @@ from pyiceberg.table.update import TableRequirement, TableUpdate
 from pyiceberg.utils.config import Config
 from sqlalchemy.exc import DatabaseError
 
-from rayqueue._internal.error_text import first_line
-from rayqueue._passwords import without_secrets
-from rayqueue.config.iceberg import CatalogLocation, default_catalog_uri
-from rayqueue.config.names import split_topic_uri
+from rayqueue.common.config.iceberg import CatalogLocation, default_catalog_uri
+from rayqueue.common.config.names import split_topic_uri
+from rayqueue.common.format.tiered.manifests import TABLE_VERSION_NAME, check_marker
+from rayqueue.common.format.tiered.store import DirectoryStore, ObjectExists, ObjectMissing, ObjectStore, open_store
+from rayqueue.common.text.passwords import without_secrets
+from rayqueue.common.util.error_text import first_line
 from rayqueue.errors import CorruptRemoteObject, RayQueueError, RemoteStorageError
-from rayqueue.format.tiered.manifests import TABLE_VERSION_NAME, check_marker
-from rayqueue.format.tiered.store import DirectoryStore, ObjectExists, ObjectMissing, ObjectStore, open_store
 
 log = logging.getLogger(__name__)
 

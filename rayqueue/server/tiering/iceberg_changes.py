@@ -25,8 +25,8 @@ from typing import Literal, NamedTuple
 
 from msgspec.structs import replace
 
-from rayqueue.format.tiered.manifests import DataFile, Manifest, parse_data_file_name
-from rayqueue.metadata.records import Rewind
+from rayqueue.common.format.tiered.manifests import DataFile, Manifest, parse_data_file_name
+from rayqueue.common.metadata.records import Rewind
 
 
 class TableFile(NamedTuple):

@@ -15,8 +15,8 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.format.tiered.parquet_columns import field_id_of, system_field_id
-from rayqueue.format.tiered.parquet_files import FileFooter
+from rayqueue.common.format.tiered.parquet_columns import field_id_of, system_field_id
+from rayqueue.common.format.tiered.parquet_files import FileFooter
 from rayqueue.server.tiering.iceberg_changes import TableFile
 
 # The characters of a string, or the bytes of a binary value, that a bound keeps. It is Iceberg's default.

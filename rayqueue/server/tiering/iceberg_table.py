@@ -36,22 +36,22 @@ from pyiceberg.table.refs import MAIN_BRANCH, SnapshotRefType
 from pyiceberg.table.snapshots import Operation, Snapshot, Summary
 from pyiceberg.typedef import Record
 
-from rayqueue._internal.clock import wall_ms
-from rayqueue.config.iceberg import CatalogLocation
-from rayqueue.config.names import split_topic_uri
-from rayqueue.errors import CorruptRemoteObject
-from rayqueue.format.schema.log_schema import LogSchema
-from rayqueue.format.tiered.manifests import (
+from rayqueue.common.config.iceberg import CatalogLocation
+from rayqueue.common.config.names import split_topic_uri
+from rayqueue.common.format.schema.log_schema import LogSchema
+from rayqueue.common.format.tiered.manifests import (
     TABLE_MANIFEST_NAME,
     TABLE_VERSION_NAME,
     Manifest,
     RemoteTopic,
     parse_data_file_name,
 )
-from rayqueue.format.tiered.parquet_columns import file_layout, system_field_id
-from rayqueue.format.tiered.parquet_files import FileFooter
-from rayqueue.format.tiered.store import ObjectExists, intended_name, optional_cleanup
-from rayqueue.metadata.records import Rewind
+from rayqueue.common.format.tiered.parquet_columns import file_layout, system_field_id
+from rayqueue.common.format.tiered.parquet_files import FileFooter
+from rayqueue.common.format.tiered.store import ObjectExists, intended_name, optional_cleanup
+from rayqueue.common.metadata.records import Rewind
+from rayqueue.common.util.clock import wall_ms
+from rayqueue.errors import CorruptRemoteObject
 from rayqueue.server.tiering.iceberg_catalog import (
     LOCATION_PROPERTY,
     StoreFileIO,

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 import pyarrow as pa
 
+from rayqueue.common.format.schema.column_types import ColumnType, format_type
+from rayqueue.common.format.schema.fields import FieldTree, SchemaField
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition, WidenField
+from rayqueue.common.format.schema.schemas import deserialize_schema
+from rayqueue.common.format.tiered.parquet_columns import MAX_DECIMAL128_DIGITS, nested_fields
 from rayqueue.errors import IncompatibleSchema
-from rayqueue.format.schema.column_types import ColumnType, format_type
-from rayqueue.format.schema.fields import FieldTree, SchemaField
-from rayqueue.format.schema.schema_changes import SchemaDefinition, WidenField
-from rayqueue.format.schema.schemas import deserialize_schema
-from rayqueue.format.tiered.parquet_columns import MAX_DECIMAL128_DIGITS, nested_fields
 
 
 def check_table_types(definition: SchemaDefinition) -> None:

@@ -27,9 +27,16 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.clock import wall_ms
-from rayqueue.config.iceberg import catalog_location
+from rayqueue.common.config.iceberg import catalog_location
+from rayqueue.common.format.tiered.manifests import RemoteTopic, ShutdownMark
+from rayqueue.common.format.tiered.retries import StorePool, is_rejected, retrying
+from rayqueue.common.format.tiered.store import ObjectExists
+from rayqueue.common.metadata.records import ReadOnlyRemoteLogRecord, RemoteLogRecord
+from rayqueue.common.metadata.state import ClusterState, Topic
+from rayqueue.common.protocol import tiering as rpc
+from rayqueue.common.protocol.api import Empty
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.clock import wall_ms
 from rayqueue.errors import (
     BrokerNotAvailable,
     CorruptRemoteObject,
@@ -41,21 +48,14 @@ from rayqueue.errors import (
     SchemaRegistryError,
     UnsupportedVersion,
 )
-from rayqueue.format.tiered.manifests import RemoteTopic, ShutdownMark
-from rayqueue.format.tiered.retries import StorePool, is_rejected, retrying
-from rayqueue.format.tiered.store import ObjectExists
-from rayqueue.metadata.records import ReadOnlyRemoteLogRecord, RemoteLogRecord
-from rayqueue.metadata.state import ClusterState, Topic
-from rayqueue.protocol import tiering as rpc
-from rayqueue.protocol.api import Empty
-from rayqueue.server.cluster_service import (
+from rayqueue.server.cluster.cluster_service import (
     COORDINATOR_TIMEOUT_S,
     METADATA_WAIT_S,
     catch_up_with_metadata,
 )
+from rayqueue.server.cluster.peers import PeerConnections
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.network.scheduler import in_steps
-from rayqueue.server.peers import PeerConnections
-from rayqueue.server.process import ServerProcess
 from rayqueue.server.replication.context import lower_thread_priority
 from rayqueue.server.tiering import subjects
 from rayqueue.server.tiering.committer import TableCommitter, check_catalog_on_broker, drop_table

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from rayqueue.config.topic import TopicConfig
-from rayqueue.format.tiered.manifests import DataFile
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.tiered.manifests import DataFile
 
 # The limit for the size of a merged file in memory.
 MAX_MERGED_BYTES = 256 << 20

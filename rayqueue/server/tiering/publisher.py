@@ -7,13 +7,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.format.tiered.manifests import RemoteTopic, TopicDescriptor
-from rayqueue.format.tiered.store import optional_cleanup
-from rayqueue.metadata.records import FIRST_GENERATION, RemoteLogRecord
-from rayqueue.metadata.state import ClusterState, Topic
-from rayqueue.protocol.features import THIS_RELEASE
-from rayqueue.server.process import ServerProcess
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.format.tiered.manifests import RemoteTopic, TopicDescriptor
+from rayqueue.common.format.tiered.store import optional_cleanup
+from rayqueue.common.metadata.records import FIRST_GENERATION, RemoteLogRecord
+from rayqueue.common.metadata.state import ClusterState, Topic
+from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.tiering.restore import RETENTION_SETTINGS
 from rayqueue.server.tiering.subjects import SubjectUploader
 

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, Protocol
 
+from rayqueue.common.format.tiered.manifests import Manifest, RemoteTopic
+from rayqueue.common.format.tiered.store import ObjectMissing, literal_uri
+from rayqueue.common.metadata.records import RemoteLogRecord
+from rayqueue.common.metadata.state import ClusterState, Topic
+from rayqueue.common.protocol.tiering import ListRemoteFilesResponse
 from rayqueue.errors import ConfigError, UnknownTopicOrPartition
-from rayqueue.format.tiered.manifests import Manifest, RemoteTopic
-from rayqueue.format.tiered.store import ObjectMissing, literal_uri
-from rayqueue.metadata.records import RemoteLogRecord
-from rayqueue.metadata.state import ClusterState, Topic
-from rayqueue.protocol.tiering import ListRemoteFilesResponse
 
 CONCURRENT_READS = 4
 

@@ -12,13 +12,11 @@ from collections.abc import Sequence
 import numpy as np
 from msgspec.structs import replace
 
-from rayqueue._internal.clock import utc_text, wall_ms
-from rayqueue.config.topic import WEEK_MS
-from rayqueue.errors import ConfigError, CorruptRemoteObject, UnknownTopicOrPartition, UnsupportedVersion
-from rayqueue.format.log.batches import int64_values
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.format.tiered.manifests import (
+from rayqueue.common.config.topic import WEEK_MS
+from rayqueue.common.format.log.batches import int64_values
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.format.tiered.manifests import (
     UNDONE_PARTITION_EPOCH,
     DataFile,
     Manifest,
@@ -28,11 +26,13 @@ from rayqueue.format.tiered.manifests import (
     is_topic_directory,
     topic_directories,
 )
-from rayqueue.format.tiered.parquet_files import FileReader
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
-from rayqueue.metadata.state import ClusterState, Topic, effective_configs
-from rayqueue.protocol.replica import TASK_BITS, WRITE_ID_BITS, WRITER_PRODUCER_BASE
-from rayqueue.protocol.tiering import StoredTopicInfo
+from rayqueue.common.format.tiered.parquet_files import FileReader
+from rayqueue.common.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
+from rayqueue.common.metadata.state import ClusterState, Topic, effective_configs
+from rayqueue.common.protocol.replica import TASK_BITS, WRITE_ID_BITS, WRITER_PRODUCER_BASE
+from rayqueue.common.protocol.tiering import StoredTopicInfo
+from rayqueue.common.util.clock import utc_text, wall_ms
+from rayqueue.errors import ConfigError, CorruptRemoteObject, UnknownTopicOrPartition, UnsupportedVersion
 from rayqueue.server.tiering.file_recovery import FileRecovery
 from rayqueue.server.tiering.uploader import pointer_to
 

@@ -20,7 +20,17 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.config.settings import check_no_secret, storage_uri
+from rayqueue.common.config.settings import check_no_secret, storage_uri
+from rayqueue.common.format.tiered.manifests import Manifest, RemoteTopic, StoredSubjects, TopicDescriptor
+from rayqueue.common.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable, retrying
+from rayqueue.common.format.tiered.store import ObjectMissing
+from rayqueue.common.metadata.records import ReadOnlyRemoteLogRecord
+from rayqueue.common.metadata.state import ICEBERG_ENABLE, MIN_INSYNC_REPLICAS, Topic
+from rayqueue.common.protocol import tiering as rpc
+from rayqueue.common.protocol.api import Api
+from rayqueue.common.protocol.controller import ChangeResponse
+from rayqueue.common.protocol.registry import RESTORE_SCHEMAS, RestoreSchemasRequest
+from rayqueue.common.schemas.subjects import RegistryExtract
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
@@ -31,20 +41,10 @@ from rayqueue.errors import (
     UnknownTopicOrPartition,
     check_code,
 )
-from rayqueue.format.tiered.manifests import Manifest, RemoteTopic, StoredSubjects, TopicDescriptor
-from rayqueue.format.tiered.retries import OUTAGE_TIMEOUT_S, is_unavailable, retrying
-from rayqueue.format.tiered.store import ObjectMissing
-from rayqueue.metadata.records import ReadOnlyRemoteLogRecord
-from rayqueue.metadata.state import ICEBERG_ENABLE, MIN_INSYNC_REPLICAS, Topic
-from rayqueue.protocol import tiering as rpc
-from rayqueue.protocol.api import Api
-from rayqueue.protocol.controller import ChangeResponse
-from rayqueue.protocol.registry import RESTORE_SCHEMAS, RestoreSchemasRequest
-from rayqueue.schema_registry.subjects import RegistryExtract
-from rayqueue.server.cluster_service import METADATA_WAIT_S
+from rayqueue.server.cluster.cluster_service import METADATA_WAIT_S
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.controller.registry import records_for
 from rayqueue.server.controller.tiering import check_attachable, is_successor
-from rayqueue.server.process import ServerProcess
 from rayqueue.server.tiering import restore, subjects
 from rayqueue.server.tiering.uploader import pointer_to
 

@@ -30,17 +30,17 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from rayqueue.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.common.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.common.format.tiered.manifests import RemoteTopic, ShutdownMark, check_marker
+from rayqueue.common.format.tiered.retries import is_rejected
+from rayqueue.common.metadata.records import PartitionRecord, RemoteLogRecord
+from rayqueue.common.metadata.state import Topic
+from rayqueue.common.protocol import tiering as rpc
+from rayqueue.common.protocol.controller import RemotePointer
+from rayqueue.common.protocol.tiering import MissingUpload
 from rayqueue.errors import RayQueueError, RemoteStorageError
-from rayqueue.format.tiered.manifests import RemoteTopic, ShutdownMark, check_marker
-from rayqueue.format.tiered.retries import is_rejected
-from rayqueue.metadata.records import PartitionRecord, RemoteLogRecord
-from rayqueue.metadata.state import Topic
-from rayqueue.protocol import tiering as rpc
-from rayqueue.protocol.controller import RemotePointer
-from rayqueue.protocol.tiering import MissingUpload
-from rayqueue.server.peers import Peer, PeerConnections
-from rayqueue.server.process import ServerProcess
+from rayqueue.server.cluster.peers import Peer, PeerConnections
+from rayqueue.server.cluster.process import ServerProcess
 from rayqueue.server.tiering.publisher import DescriptorPublisher
 from rayqueue.server.tiering.restore import newest_manifest
 

@@ -8,23 +8,23 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.iceberg import catalog_location
-from rayqueue.config.names import split_topic_uri
-from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
-from rayqueue.format.tiered.manifests import RemoteTopic, mark_store
-from rayqueue.format.tiered.retries import UNAVAILABLE, is_unavailable, retrying
-from rayqueue.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
-from rayqueue.metadata.state import ICEBERG_ENABLE, ClusterState
-from rayqueue.protocol.api import Api, Empty
-from rayqueue.protocol.controller import AlterConfigRequest, CreateTopicsRequest, TopicSpec
-from rayqueue.protocol.tiering import (
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.iceberg import catalog_location
+from rayqueue.common.config.names import split_topic_uri
+from rayqueue.common.format.tiered.manifests import RemoteTopic, mark_store
+from rayqueue.common.format.tiered.retries import UNAVAILABLE, is_unavailable, retrying
+from rayqueue.common.format.tiered.store import ObjectExists, ObjectMissing, open_store, optional_cleanup
+from rayqueue.common.metadata.state import ICEBERG_ENABLE, ClusterState
+from rayqueue.common.protocol.api import Api, Empty
+from rayqueue.common.protocol.controller import AlterConfigRequest, CreateTopicsRequest, TopicSpec
+from rayqueue.common.protocol.tiering import (
     CHECK_CATALOG,
     CHECK_STORE,
     AttachTopicRequest,
     CheckCatalogRequest,
     CheckStoreRequest,
 )
+from rayqueue.errors import ConfigError, RemoteStorageError, StorageError
 from rayqueue.server.tiering.stored_names import check_names_are_free
 
 CHECK_TIMEOUT_S = 15.0

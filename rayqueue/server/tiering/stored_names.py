@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 
-from rayqueue._internal.commands import advised
+from rayqueue.common.format.tiered.manifests import RemoteTopic, TopicDescriptor, topic_directories
+from rayqueue.common.format.tiered.store import open_store
+from rayqueue.common.metadata.records import FIRST_GENERATION
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.util.commands import advised
 from rayqueue.errors import ConfigError, CorruptRemoteObject, UnsupportedVersion
-from rayqueue.format.tiered.manifests import RemoteTopic, TopicDescriptor, topic_directories
-from rayqueue.format.tiered.store import open_store
-from rayqueue.metadata.records import FIRST_GENERATION
-from rayqueue.metadata.state import ClusterState
 from rayqueue.server.controller.topics import directory_prefix
 
 CONCURRENT_READS = 16

@@ -20,12 +20,12 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from rayqueue.format.tiered.manifests import RemoteTopic, StoredSubjects, TopicDescriptor
-from rayqueue.format.tiered.store import ObjectExists, optional_cleanup
-from rayqueue.metadata.records import RemoteLogRecord
-from rayqueue.metadata.state import Topic
-from rayqueue.schema_registry.subjects import MAX_ID, Registry, RegistryExtract, SubjectVersion, topic_of
-from rayqueue.server.coordinator_client import MetadataLoader
+from rayqueue.common.format.tiered.manifests import RemoteTopic, StoredSubjects, TopicDescriptor
+from rayqueue.common.format.tiered.store import ObjectExists, optional_cleanup
+from rayqueue.common.metadata.records import RemoteLogRecord
+from rayqueue.common.metadata.state import Topic
+from rayqueue.common.schemas.subjects import MAX_ID, Registry, RegistryExtract, SubjectVersion, topic_of
+from rayqueue.server.cluster.coordinator_client import MetadataLoader
 
 # The records of one request of a restore must fit into one entry of the metadata log.
 MAX_REQUEST_BYTES = 4 << 20

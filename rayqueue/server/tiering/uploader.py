@@ -25,12 +25,10 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from rayqueue._internal.commands import advised
-from rayqueue.config.topic import TopicConfig
-from rayqueue.errors import CorruptRemoteObject, FencedLeaderEpoch
-from rayqueue.format.log.segment import LogSlice
-from rayqueue.format.schema.log_schema import SchemaHistory
-from rayqueue.format.tiered.manifests import (
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format.log.segment import LogSlice
+from rayqueue.common.format.schema.log_schema import SchemaHistory
+from rayqueue.common.format.tiered.manifests import (
     KEPT_ENTRIES,
     UNDONE_PARTITION_EPOCH,
     DataFile,
@@ -41,11 +39,13 @@ from rayqueue.format.tiered.manifests import (
     TopicDescriptor,
     data_file_name,
 )
-from rayqueue.format.tiered.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
-from rayqueue.format.tiered.store import optional_cleanup
-from rayqueue.protocol import tiering as rpc
-from rayqueue.protocol.backlog import UNLIMITED
-from rayqueue.protocol.controller import RemotePointer
+from rayqueue.common.format.tiered.parquet_files import FileReader, FileWriter, rows_between, to_file_rows
+from rayqueue.common.format.tiered.store import optional_cleanup
+from rayqueue.common.protocol import tiering as rpc
+from rayqueue.common.protocol.backlog import UNLIMITED
+from rayqueue.common.protocol.controller import RemotePointer
+from rayqueue.common.util.commands import advised
+from rayqueue.errors import CorruptRemoteObject, FencedLeaderEpoch
 from rayqueue.server.tiering.file_recovery import FileRecovery
 from rayqueue.server.tiering.policies import choose_merge, count_expired
 

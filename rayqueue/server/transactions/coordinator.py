@@ -1,6 +1,6 @@
 """The transaction coordinator (KIP-98, KIP-890). It is a state machine on the coordinator runtime.
 
-`rayqueue.protocol.transactions` describes the protocol. Each transactional id goes through these states:
+`rayqueue.common.protocol.transactions` describes the protocol. Each transactional id goes through these states:
 
     Empty ---> Ongoing ---> PrepareCommit ---> CompleteCommit ---> Ongoing ...
                   |
@@ -35,20 +35,10 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
-from rayqueue.config.names import MAX_TRANSACTIONAL_ID_CHARACTERS
-from rayqueue.errors import (
-    ConcurrentTransactions,
-    InvalidProducerIdMapping,
-    InvalidTransactionState,
-    InvalidTransactionTimeout,
-    ProducerFenced,
-    ProtocolError,
-    RayQueueError,
-    TransactionalIdNotFound,
-)
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
-from rayqueue.protocol.replica import GROUP_PRODUCER_BASE, WRITER_PRODUCER_BASE
-from rayqueue.protocol.transactions import (
+from rayqueue.common.config.names import MAX_TRANSACTIONAL_ID_CHARACTERS
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.common.protocol.replica import GROUP_PRODUCER_BASE, WRITER_PRODUCER_BASE
+from rayqueue.common.protocol.transactions import (
     MAX_WRITERS,
     TRANSACTION_NUMBER_MODULUS,
     WRITER_EPOCH,
@@ -71,6 +61,16 @@ from rayqueue.protocol.transactions import (
     TransactionListing,
     TransactionRequest,
     TransactionState,
+)
+from rayqueue.errors import (
+    ConcurrentTransactions,
+    InvalidProducerIdMapping,
+    InvalidTransactionState,
+    InvalidTransactionTimeout,
+    ProducerFenced,
+    ProtocolError,
+    RayQueueError,
+    TransactionalIdNotFound,
 )
 from rayqueue.server.coordinator_runtime.shard import CoordinatorShard, DeleteExpired, Request
 from rayqueue.server.coordinator_runtime.timers import TimerKey

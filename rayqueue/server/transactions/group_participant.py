@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.transactions import (
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.transactions import (
     Marker,
     OpenTransaction,
     WriteGroupMarkerRequest,

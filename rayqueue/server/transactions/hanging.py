@@ -20,11 +20,10 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from rayqueue.config.names import TRANSACTION_STATE_TOPIC
-from rayqueue.errors import ProtocolError, RayQueueError
-from rayqueue.protocol.api import MAX_SHORT_LIST, Empty
-from rayqueue.protocol.groups import shard_of
-from rayqueue.protocol.transactions import (
+from rayqueue.common.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Empty
+from rayqueue.common.protocol.groups import shard_of
+from rayqueue.common.protocol.transactions import (
     CHECK_TRANSACTIONS,
     AbortHangingRequest,
     CheckedTransaction,
@@ -32,8 +31,9 @@ from rayqueue.protocol.transactions import (
     HangingTransactions,
     OpenTransaction,
 )
+from rayqueue.errors import ProtocolError, RayQueueError
+from rayqueue.server.cluster.shard_client import CoordinatorCaller
 from rayqueue.server.network.scheduler import map_in_steps
-from rayqueue.server.shard_client import CoordinatorCaller
 from rayqueue.server.transactions.markers import Metadata
 
 log = logging.getLogger(__name__)

@@ -7,21 +7,21 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Protocol
 
-from rayqueue._internal.backoff import doubled
-from rayqueue._internal.retry_log import RetryLog
-from rayqueue.errors import NotLeaderOrFollower, RayQueueError, from_code
-from rayqueue.metadata.records import ReplicaActorRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.api import MAX_SHORT_LIST, Api, Request, Response
-from rayqueue.protocol.transactions import (
+from rayqueue.common.metadata.records import ReplicaActorRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.api import MAX_SHORT_LIST, Api, Request, Response
+from rayqueue.common.protocol.transactions import (
     WRITE_GROUP_MARKER,
     WRITE_MARKERS,
     PartitionMarker,
     WriteGroupMarkerRequest,
     WriteMarkersRequest,
 )
-from rayqueue.server.peers import Peer
-from rayqueue.server.shard_client import CoordinatorCaller
+from rayqueue.common.util.backoff import doubled
+from rayqueue.common.util.retry_log import RetryLog
+from rayqueue.errors import NotLeaderOrFollower, RayQueueError, from_code
+from rayqueue.server.cluster.peers import Peer
+from rayqueue.server.cluster.shard_client import CoordinatorCaller
 from rayqueue.server.transactions.coordinator import MarkersWritten, PendingMarker, WriteMarkers
 
 log = logging.getLogger(__name__)

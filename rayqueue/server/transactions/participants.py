@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from itertools import islice
 
-from rayqueue.errors import check_code
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.transactions import (
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.transactions import (
     NO_TRANSACTION,
     Marker,
     OpenTransaction,
     PartitionMarker,
 )
+from rayqueue.errors import check_code
 from rayqueue.server.replication.partition import Partition
 from rayqueue.server.replication.replica_manager import ReplicaManager
 

@@ -13,9 +13,9 @@ from __future__ import annotations
 
 from msgspec import field
 
-from rayqueue.config.names import TRANSACTION_STATE_TOPIC
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.transactions import ProducerIdAndEpoch, TransactionState
+from rayqueue.common.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.transactions import ProducerIdAndEpoch, TransactionState
 from rayqueue.server.coordinator_runtime.records import RecordCodec, StoredStruct
 
 VERSION = 0

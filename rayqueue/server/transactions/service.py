@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from rayqueue.config.broker import BrokerConfig
-from rayqueue.config.names import TRANSACTION_STATE_TOPIC
-from rayqueue.errors import GroupCoordinatorNotAvailable, NotGroupCoordinator
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol.tiering import PrepareShutdownRequest, PrepareShutdownResponse
-from rayqueue.protocol.transactions import (
+from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.config.names import TRANSACTION_STATE_TOPIC
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol.tiering import PrepareShutdownRequest, PrepareShutdownResponse
+from rayqueue.common.protocol.transactions import (
     AddToTransactionRequest,
     CheckTransactionsRequest,
     ListTransactionsRequest,
     TransactionRequest,
     TransactionState,
 )
+from rayqueue.errors import GroupCoordinatorNotAvailable, NotGroupCoordinator
 from rayqueue.server.coordinator_runtime.runtime import SYSTEM_SOURCES, CoordinatorRuntime, Host, Sources
 from rayqueue.server.transactions.coordinator import (
     AbortTransaction,

@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from rayqueue.common.protocol.groups import GroupPartition
+from rayqueue.common.protocol.replica import ProduceBatch
+from rayqueue.common.protocol.transactions import ADD_TO_TRANSACTION, AddToTransactionRequest, ProducerIdAndEpoch
 from rayqueue.errors import NotEnoughReplicas, RayQueueError
-from rayqueue.protocol.groups import GroupPartition
-from rayqueue.protocol.replica import ProduceBatch
-from rayqueue.protocol.transactions import ADD_TO_TRANSACTION, AddToTransactionRequest, ProducerIdAndEpoch
+from rayqueue.server.cluster.shard_client import CoordinatorCaller
 from rayqueue.server.replication.context import OnVerified, ReplicaContext
-from rayqueue.server.shard_client import CoordinatorCaller
 from rayqueue.server.transactions.markers import Metadata
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rayqueue.health.status import ProcessStatus
+from rayqueue.common.health.status import ProcessStatus
 from tests.chaos.context import FaultContext, Leader
 from tests.chaos.waiting import WaitTimeout, wait_for
 

@@ -9,8 +9,8 @@ from random import Random
 
 import numpy as np
 
-from rayqueue._internal.files import OsFiles
-from rayqueue.format.log.batches import ENTRY
+from rayqueue.common.format.log.batches import ENTRY
+from rayqueue.common.util.files import OsFiles
 from tests.chaos.context import FaultContext
 from tests.chaos.faults.outcome import FaultSkipped, Outcome, TargetUnavailable
 

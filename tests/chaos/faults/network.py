@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from rayqueue.health.status import ProcessStatus
+from rayqueue.common.health.status import ProcessStatus
 from tests.chaos.context import FaultContext
 from tests.chaos.faults.evidence import wait_for_new_leaders
 from tests.chaos.faults.outcome import FaultSkipped, Outcome, TargetUnavailable

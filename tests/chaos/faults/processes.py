@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from functools import partial
 
+from rayqueue.common.health.status import ProcessStatus
 from rayqueue.errors import RayQueueError
-from rayqueue.health.status import ProcessStatus
 from tests.chaos.context import FaultContext
 from tests.chaos.faults.evidence import (
     describe_leader_change,

@@ -11,8 +11,8 @@ from tests.chaos.faults.signals import kill, stopped
 from tests.chaos.faults.stage import WORKER, actor_pids
 from tests.chaos.processes import open_files
 from tests.chaos.waiting import WaitTimeout, wait_for
-from tests.ingest.chaos.files_workload import FilesWorkload
-from tests.transactions.chaos.transaction_clients import STAGE_GROUP
+from tests.pipelines.sources.chaos.files_workload import FilesWorkload
+from tests.server.transactions.chaos.transaction_clients import STAGE_GROUP
 
 READ_TIMEOUT_S = 60.0
 

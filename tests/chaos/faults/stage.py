@@ -7,7 +7,7 @@ from tests.chaos.faults.outcome import Outcome, TargetUnavailable
 from tests.chaos.faults.signals import kill, stopped
 from tests.chaos.processes import title
 from tests.chaos.waiting import pause
-from tests.transactions.chaos.transaction_checker import TRANSACTION_TIMEOUT_S
+from tests.server.transactions.chaos.transaction_checker import TRANSACTION_TIMEOUT_S
 
 WORKER, SUPERVISOR = "StageWorkerActor", "StageSupervisor"
 # This exceeds the session timeout and the transaction timeout of a worker.

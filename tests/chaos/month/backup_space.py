@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from rayqueue.format.backup import Backup, BackupEntry, BackupIndex, extents_by_object
+from rayqueue.common.format.backup import Backup, BackupEntry, BackupIndex, extents_by_object
 
 
 class BackupSpace(NamedTuple):

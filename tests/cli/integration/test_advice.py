@@ -18,14 +18,14 @@ from hypothesis import example, given, settings, strategies as st
 
 import rayqueue
 import rayqueue.aio
-from rayqueue._internal.commands import ADVISED_COMMAND, FOUND_BY_NAME, WITHOUT_CLUSTER, advised, for_cluster
+from rayqueue.admin.runner import OperationRunner
 from rayqueue.cli.main import cli
 from rayqueue.client.consumer.fetch_collector import FetchCollector
 from rayqueue.client.producer.sender import Sender
-from rayqueue.config.clients import AdminConfig
+from rayqueue.common.config.clients import AdminConfig
+from rayqueue.common.health.status import ClusterStatus, Finding
+from rayqueue.common.util.commands import ADVISED_COMMAND, FOUND_BY_NAME, WITHOUT_CLUSTER, advised, for_cluster
 from rayqueue.errors import ConfigError, RayQueueError, RecordTooLarge, SchemaMismatch, UnknownTopicOrPartition
-from rayqueue.health.status import ClusterStatus, Finding
-from rayqueue.operations.runner import OperationRunner
 from tests.support import cli_support
 from tests.support.env import Env, unique_name
 from tests.support.stored_stage import StoredStage

@@ -11,9 +11,9 @@ from unittest import mock
 import pyarrow as pa
 import pytest
 
-from rayqueue.format import codec
-from rayqueue.format.json.json_columns import JsonRows
-from rayqueue.record_text.input_records import InputRecord
+from rayqueue.client.record_text.input_records import InputRecord
+from rayqueue.common.format import codec
+from rayqueue.common.format.json.json_columns import JsonRows
 from tests.support.cli_support import FAILURE, Cli
 from tests.support.env import Env
 

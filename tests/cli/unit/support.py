@@ -8,8 +8,8 @@ from rayqueue.cli.formatting import Formatter, format_table
 from rayqueue.cli.input_parsers import RecordOptions, parse_records
 from rayqueue.cli.inputs import LineChunk
 from rayqueue.client.conversion.record_layout import record_schema
-from rayqueue.format.schema.log_schema import LogSchema, MetadataColumns
-from rayqueue.record_text.input_records import RecordConverter
+from rayqueue.client.record_text.input_records import RecordConverter
+from rayqueue.common.format.schema.log_schema import LogSchema, MetadataColumns
 
 
 def print_rows(rows: pa.Table, formatter: Formatter) -> bytes:

@@ -12,13 +12,13 @@ import pytest
 from click.testing import CliRunner
 
 import rayqueue
-from rayqueue._internal.log_text import LogFormatter
 from rayqueue.cli import output
 from rayqueue.cli.formatting import Template, json_formatter
 from rayqueue.cli.main import RootGroup
 from rayqueue.cli.options import confirm
+from rayqueue.client.record_text.printed_records import Record
+from rayqueue.common.util.log_text import LogFormatter
 from rayqueue.errors import RayQueueError
-from rayqueue.record_text.printed_records import Record
 
 HOSTILE = "a\x1b]0;title\x07\r\x7f\x9b2J\u202eb"
 ESCAPED = r"a\x1b]0;title\x07\r\x7f\x9b2J\u202eb"

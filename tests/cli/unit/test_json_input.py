@@ -7,8 +7,8 @@ import pyarrow as pa
 import pytest
 
 from rayqueue.cli.formatting import Template
-from rayqueue.format.json.json_columns import InvalidJson
-from rayqueue.record_text.printed_records import format_json
+from rayqueue.client.record_text.printed_records import format_json
+from rayqueue.common.format.json.json_columns import InvalidJson
 from tests.cli.unit.support import parse_lines, print_rows
 from tests.support.schemas import typed_schema
 

@@ -7,9 +7,9 @@ import pyarrow.parquet as pq
 import pytest
 
 from rayqueue.cli.schema_file import read_schema_file
+from rayqueue.common.format.schema.column_types import ColumnType, format_type
+from rayqueue.common.format.schema.type_text import format_schema, parse_schema, parse_type
 from rayqueue.errors import ConfigError
-from rayqueue.format.schema.column_types import ColumnType, format_type
-from rayqueue.format.schema.type_text import format_schema, parse_schema, parse_type
 
 
 def test_columns_with_simple_types():

@@ -5,8 +5,8 @@ import io
 import pytest
 from click.testing import CliRunner
 
-from rayqueue._internal.text_files import decode_text, read_first_line
 from rayqueue.cli import ingest
+from rayqueue.common.util.text_files import decode_text, read_first_line
 from rayqueue.errors import ConfigError
 
 # In UTF-16, one byte of "Ċ" is that of a line break.

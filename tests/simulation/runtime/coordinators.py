@@ -8,7 +8,7 @@ from typing import Any
 
 from rayqueue.errors import RayQueueError, RequestTimeout
 from rayqueue.server.coordinator_runtime.records import EncodedRecord
-from tests.replication.simulation.event_loop import EventLoop
+from tests.server.replication.simulation.event_loop import EventLoop
 from tests.simulation.framework import Clock, Injected, increase
 from tests.simulation.runtime.leaders import InternalPartition, Leaders
 from tests.simulation.runtime.process import CoordinatorProcess

@@ -19,7 +19,16 @@ import numpy as np
 import pyarrow as pa
 from msgspec.structs import replace
 
-from rayqueue.config.topic import TopicConfig
+from rayqueue.common.config.topic import TopicConfig
+from rayqueue.common.format import ipc
+from rayqueue.common.format.batch_header import NO_PRODUCER, SPARSE_BATCH, BatchHeader, pack_entry
+from rayqueue.common.format.codec import write_message
+from rayqueue.common.format.log.batches import with_offsets
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.format.schema.schemas import DEFAULT_SCHEMA
+from rayqueue.common.metadata.records import BrokerRecord, PartitionRecord, ReplicaActorRecord, TopicRecord
+from rayqueue.common.metadata.state import ClusterState
+from rayqueue.common.protocol import replica as rpc
 from rayqueue.errors import (
     BrokerNotAvailable,
     FencedLeaderEpoch,
@@ -28,19 +37,10 @@ from rayqueue.errors import (
     RayQueueError,
     RequestTimeout,
 )
-from rayqueue.format import ipc
-from rayqueue.format.batch_header import NO_PRODUCER, SPARSE_BATCH, BatchHeader, pack_entry
-from rayqueue.format.codec import write_message
-from rayqueue.format.log.batches import with_offsets
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.format.schema.schemas import DEFAULT_SCHEMA
-from rayqueue.metadata.records import BrokerRecord, PartitionRecord, ReplicaActorRecord, TopicRecord
-from rayqueue.metadata.state import ClusterState
-from rayqueue.protocol import replica as rpc
 from rayqueue.server.coordinator_runtime.records import EncodedRecord
 from rayqueue.server.replication import durability
 from rayqueue.server.replication.producer_state import ProducerStateManager
-from tests.replication.simulation.event_loop import EventLoop
+from tests.server.replication.simulation.event_loop import EventLoop
 from tests.simulation.framework import Scheduler
 
 # A call fails after this time at the latest. With the runtime's own limit, each lost response would stall a run.

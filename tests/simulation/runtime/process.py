@@ -6,10 +6,10 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
+from rayqueue.common.metadata.state import ClusterState
 from rayqueue.errors import RayQueueError
-from rayqueue.metadata.state import ClusterState
 from rayqueue.server.coordinator_runtime.runtime import CoordinatorRuntime, Sources
-from tests.replication.simulation.event_loop import EventLoop
+from tests.server.replication.simulation.event_loop import EventLoop
 from tests.simulation.framework import Clock
 from tests.simulation.runtime.leaders import LeaderConnection, Leaders
 

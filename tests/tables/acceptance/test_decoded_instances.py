@@ -13,8 +13,8 @@ import pytest
 
 import rayqueue
 from rayqueue import errors
-from tests.decoding.external_registry import ExternalRegistry
-from tests.decoding.support import encode_avro, frame, record
+from tests.client.decoding.external_registry import ExternalRegistry
+from tests.client.decoding.support import encode_avro, frame, record
 from tests.support.env import TIMEOUT, unique_name
 from tests.tables.support import COMPACT
 

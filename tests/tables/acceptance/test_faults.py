@@ -42,7 +42,7 @@ with rayqueue.TableView(sys.argv[2], bootstrap_servers=sys.argv[1], key_deserial
 """
 HIDE_CURSOR, SHOW_CURSOR = b"\x1b[?25l", b"\x1b[?25h"
 SLOW_LOAD = """
-import sys, time, rayqueue, rayqueue.data.keyed_rows as module
+import sys, time, rayqueue, rayqueue.pipelines.datasets.keyed_rows as module
 rows_of = module.KeyedColumns.rows_of
 module.KeyedColumns.rows_of = lambda *arguments: time.sleep(0.3) or rows_of(*arguments)
 getattr(rayqueue, sys.argv[3])(sys.argv[2], bootstrap_servers=sys.argv[1])

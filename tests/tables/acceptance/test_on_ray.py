@@ -10,7 +10,7 @@ import pytest
 
 import rayqueue
 from rayqueue.testing import wait_until
-from tests.stage.acceptance.support import TIMEOUT, start
+from tests.pipelines.stages.acceptance.support import TIMEOUT, start
 from tests.support.env import Env, unique_name
 from tests.tables.support import accounts_topic, write_balances
 

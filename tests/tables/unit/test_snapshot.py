@@ -8,10 +8,10 @@ import pytest
 
 from rayqueue.client.consumer.deserializers import Deserializers
 from rayqueue.client.conversion.tables import TopicLayout
-from rayqueue.data.keyed_rows import KeyedRows, StoredColumns
-from rayqueue.format.codec import plain
-from rayqueue.format.schema.schema_changes import SchemaDefinition
-from rayqueue.protocol.controller import TopicInfo
+from rayqueue.common.format.codec import plain
+from rayqueue.common.format.schema.schema_changes import SchemaDefinition
+from rayqueue.common.protocol.controller import TopicInfo
+from rayqueue.pipelines.datasets.keyed_rows import KeyedRows, StoredColumns
 from rayqueue.tables import runs, snapshot
 from rayqueue.tables.snapshot import Snapshot, ViewColumns
 from tests.support.seeds import seeded_random

@@ -1,0 +1,64 @@
+"""Translates the paths by which a stored pickle names the classes and the functions of rayqueue.
+
+A pickle has the module that defined a class when it was written. If you move a public class, or one that a public
+object contains, add it here.
+"""
+
+from __future__ import annotations
+
+import pickle
+import pkgutil
+from typing import Any
+
+# The key is the start of a stored module's name. The first matching key applies.
+_PACKAGES = {
+    "rayqueue.client.share.async_queue": "rayqueue.aio.queue",
+    "rayqueue.client.share.queue_handle": "rayqueue.client.queue.handle",
+    "rayqueue.config": "rayqueue.common.config",
+    "rayqueue.data.datasets": "rayqueue.pipelines.datasets.api",
+    "rayqueue.data": "rayqueue.pipelines.datasets",
+    "rayqueue.format.schema_changes": "rayqueue.common.format.schema.schema_changes",
+    "rayqueue.format": "rayqueue.common.format",
+    "rayqueue.health": "rayqueue.common.health",
+    "rayqueue.ingest": "rayqueue.pipelines.sources",
+    "rayqueue.metadata": "rayqueue.common.metadata",
+    "rayqueue.protocol": "rayqueue.common.protocol",
+    "rayqueue.schema_registry": "rayqueue.common.schemas",
+    "rayqueue.security": "rayqueue.common.security",
+    "rayqueue.stage.status": "rayqueue.common.health.stages",
+    "rayqueue.stage.supervisor_handle": "rayqueue.pipelines.stages.control.supervisor_handle",
+    "rayqueue.stage": "rayqueue.pipelines.stages",
+}
+# These names are not where the rest of their stored module is.
+_NAMES = {
+    ("rayqueue.data.datasink", "write_topic"): "rayqueue.pipelines.datasets.api",
+    ("rayqueue.data.datasource", "read_topic"): "rayqueue.pipelines.datasets.api",
+}
+
+
+def current_module(module: str, name: str) -> str:
+    """Returns the module that defines what a pickle names. A module that has not moved is returned unchanged.
+
+    For example, `rayqueue.data.topic_range` and `TopicRange` give `rayqueue.pipelines.datasets.topic_range`.
+    """
+    if (moved := _NAMES.get((module, name))) is not None:
+        return moved
+    for stored, current in _PACKAGES.items():
+        if f"{module}.".startswith(f"{stored}."):
+            return current + module.removeprefix(stored)
+    return module
+
+
+class StoredUnpickler(pickle.Unpickler):
+    """Loads a pickle that any release may have written."""
+
+    def find_class(self, module: str, name: str) -> Any:
+        if (module, name) == ("pkgutil", "resolve_name"):
+            return _resolve_name
+        return super().find_class(current_module(module, name), name)
+
+
+def _resolve_name(path: str) -> Any:
+    """Replaces `pkgutil.resolve_name`, which a pickle can call as with "rayqueue.stage.status:StageStatus"."""
+    module, colon, name = path.partition(":")
+    return pkgutil.resolve_name(current_module(module, name) + colon + name)

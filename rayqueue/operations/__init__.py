@@ -1,1 +1,0 @@
-"""The administrative operations that read or write records, and therefore need a consumer or a producer."""

@@ -1,0 +1,1 @@
+"""The I/O of a coordinator, around the state machines in `controller` and `raft`."""
