@@ -45,8 +45,9 @@ from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.client.consumer.subscription_state import Subscription
 from rayqueue.client.conversion.batch_formats import ReaderBatchFormat
 from rayqueue.client.kafka_names import rejects_kafka_names
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.client.network.callback_thread import CallbackThread
-from rayqueue.client.network.drivers import BlockingDriver, Driver
+from rayqueue.client.network.drivers import Driver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.common.config.clients import ConsumerConfig
 from rayqueue.common.util.clock import monotonic_s

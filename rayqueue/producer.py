@@ -17,7 +17,8 @@ from rayqueue.client.arguments import timeout_seconds
 from rayqueue.client.consumer.core import ConsumerCore, parse_offsets
 from rayqueue.client.conversion.exports import open_stream
 from rayqueue.client.conversion.serialization import Headers, make_serializer
-from rayqueue.client.network.drivers import BlockingDriver, Driver
+from rayqueue.client.network.blocking_driver import BlockingDriver
+from rayqueue.client.network.drivers import Driver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.batches import OnDelivery, QueuedTable, TablePart, TopicBatch
 from rayqueue.client.producer.core import PreparedRecord, ProducerCore, WouldBlock, has_key

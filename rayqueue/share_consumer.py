@@ -11,7 +11,7 @@ import pyarrow as pa
 
 from rayqueue.client.arguments import column_names, split_arguments, timeout_seconds
 from rayqueue.client.consumer.message import Message
-from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
 from rayqueue.client.share.fetcher import Demand
 from rayqueue.common.config.clients import ShareConsumerConfig

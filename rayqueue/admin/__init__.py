@@ -54,7 +54,7 @@ from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.client.arguments import PartitionLike, PartitionMap, limited_list
 from rayqueue.client.conversion.schema_arguments import SchemaLike
 from rayqueue.client.kafka_names import methods_reject_kafka_names
-from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.common.config.clients import AdminConfig
 from rayqueue.common.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC

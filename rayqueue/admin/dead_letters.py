@@ -33,7 +33,7 @@ from rayqueue.client.admin.settings import alter_group_config
 from rayqueue.client.arguments import as_int64
 from rayqueue.client.consumer.message import Message, is_written_by_broker
 from rayqueue.client.conversion.decoding import with_declared_types
-from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.client.queue.core import Put, QueueCore, encode_items
 from rayqueue.common.config.group import MAX_DELIVERY_COUNT, MAX_RECORD_LOCKS, SOURCES_SETTING
 from rayqueue.common.config.topic import MAX_RECORD_BYTES, TopicConfig

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from typing import Any, Concatenate
 
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.common.config.clients import AdminConfig, adding_cluster_to_errors
 from rayqueue.errors import ClientClosed
 

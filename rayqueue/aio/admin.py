@@ -51,7 +51,7 @@ from rayqueue.client.arguments import (
 )
 from rayqueue.client.conversion.schema_arguments import SchemaLike
 from rayqueue.client.kafka_names import methods_reject_kafka_names
-from rayqueue.client.network.drivers import AsyncioDriver
+from rayqueue.client.network.asyncio_driver import AsyncioDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.common.config.clients import AdminConfig
 from rayqueue.common.health.backup import BackupStatus

@@ -47,7 +47,8 @@ from rayqueue.client.consumer.recipient import Recipient, notes_caller
 from rayqueue.client.consumer.subscription_state import NO_MESSAGES, Subscription
 from rayqueue.client.conversion.batch_formats import ReaderBatchFormat
 from rayqueue.client.kafka_names import rejects_kafka_names
-from rayqueue.client.network.drivers import AsyncioDriver, resolve
+from rayqueue.client.network.asyncio_driver import AsyncioDriver
+from rayqueue.client.network.drivers import resolve
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.common.config.clients import ConsumerConfig
 from rayqueue.common.util.clock import monotonic_s

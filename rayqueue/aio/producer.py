@@ -25,7 +25,8 @@ from rayqueue.client.conversion.exports import is_pandas, open_stream
 from rayqueue.client.conversion.integrity import size_of_rows
 from rayqueue.client.conversion.large_inputs import estimate_size
 from rayqueue.client.conversion.serialization import Headers
-from rayqueue.client.network.drivers import AsyncioDriver, resolve
+from rayqueue.client.network.asyncio_driver import AsyncioDriver
+from rayqueue.client.network.drivers import resolve
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.client.producer.batches import Calls, OnDelivery, QueuedTable, TablePart, TopicBatch
 from rayqueue.client.producer.core import ProducerCore, WouldBlock

@@ -15,7 +15,7 @@ from rayqueue.client.arguments import (
     timeout_seconds,
 )
 from rayqueue.client.consumer.message import Message
-from rayqueue.client.network.drivers import AsyncioDriver
+from rayqueue.client.network.asyncio_driver import AsyncioDriver
 from rayqueue.client.share.core import ShareConsumerCore, subscribed_names
 from rayqueue.client.share.fetcher import Demand
 from rayqueue.common.config.clients import ShareConsumerConfig

@@ -96,7 +96,7 @@ class ConnectionOptions:
         """Return the status without the groups and the stages, so that it does not depend on their coordinators."""
         from rayqueue.client.admin.cluster import describe_servers
         from rayqueue.client.admin.core import AdminCore
-        from rayqueue.client.network.drivers import BlockingDriver
+        from rayqueue.client.network.blocking_driver import BlockingDriver
         from rayqueue.common.config.clients import AdminConfig
 
         with closing(BlockingDriver(AdminConfig.parse(self.settings()), "rayqueue-cli")) as driver:

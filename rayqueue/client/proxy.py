@@ -20,8 +20,8 @@ from functools import partial
 from types import TracebackType
 from typing import Any, cast
 
+from rayqueue.client.network.asyncio_driver import AsyncioDriver
 from rayqueue.client.network.client import Channel, NodeConnection
-from rayqueue.client.network.drivers import AsyncioDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.common.config.clients import AdminConfig
 from rayqueue.common.network.addresses import format_addresses

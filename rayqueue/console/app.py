@@ -27,11 +27,11 @@ from rayqueue.console import (
     security,
     source_files,
     subjects,
-    views,
 )
 from rayqueue.console.connection import overload_middleware
 from rayqueue.console.context import CONTEXT, ConsoleContext
 from rayqueue.console.http import error_middleware
+from rayqueue.console.views import dead_letters, groups, overview, queues, stages, topics, transactions
 from rayqueue.console.visitor import public
 
 STATIC_DIRECTORY = Path(__file__).parent / "static"
@@ -56,7 +56,8 @@ def create_app(context: ConsoleContext) -> web.Application:
     app.add_routes(schemas.routes)
     app.add_routes(subjects.routes)
     app.add_routes(rescued.routes)
-    app.add_routes(views.routes)
+    for view in (dead_letters, groups, overview, queues, stages, topics, transactions):
+        app.add_routes(view.routes)
     source_files.setup(app)
     app.add_routes(administration.routes)
 

@@ -38,7 +38,7 @@ from rayqueue.console.reader import NonNegative, TopicReader
 from rayqueue.console.reader_threads import READERS
 from rayqueue.console.records import StorageLayout
 from rayqueue.console.sampler import SAMPLER
-from rayqueue.console.views import resend_actions
+from rayqueue.console.views.dead_letters import resend_actions
 from rayqueue.console.visitor import VISITOR, on_topic, requires
 from rayqueue.errors import ConfigError, OffsetOutOfRange, SchemaMismatch
 from rayqueue.pipelines.datasets.topic_range import TopicRange

@@ -24,6 +24,7 @@ from rayqueue.common.health.status import ClusterStatus, Finding
 from rayqueue.common.protocol.metrics import ProcessMetrics
 from rayqueue.common.security.acls import Operation, ResourceType
 from rayqueue.console.history import Columns
+from rayqueue.console.http import json_response
 from rayqueue.console.sample import GroupSample, Sample, TopicSample
 from rayqueue.console.sampler import MAX_AGE_S, SAMPLER
 from rayqueue.console.timeline import Event
@@ -54,6 +55,12 @@ async def sample_with(request: web.Request, has_object: Callable[[Sample], bool]
 async def sample_with_stage(request: web.Request, group_id: str) -> Sample:
     """Returns the result of `sample_with` for the stage of a group."""
     return await sample_with(request, lambda sample: any(stage.group_id == group_id for stage in sample.stages))
+
+
+async def respond_after_change(request: web.Request) -> web.Response:
+    """Takes a new sample, so that the next page shows a change, and returns an empty response."""
+    await request.app[SAMPLER].sample(max_age_s=0)
+    return json_response({})
 
 
 def without_figure(history: Columns, name: str) -> Columns:

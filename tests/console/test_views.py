@@ -10,8 +10,9 @@ import pytest
 
 from rayqueue import Full, Queue, ShareConsumer, admin
 from rayqueue.common.protocol.transactions import AddToTransactionResponse
-from rayqueue.console import listing, query_worker, views
+from rayqueue.console import listing, query_worker
 from rayqueue.console.reader import RecordSelection
+from rayqueue.console.views import transactions
 from rayqueue.server.transactions.coordinator import TransactionCoordinatorShard
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.support import Api, Scrape
@@ -279,7 +280,7 @@ def test_console_shows_and_aborts_a_hanging_transaction(env, api, monkeypatch):
 
 
 def test_status_and_console_point_out_a_long_transaction(env, api, monkeypatch):
-    for module in (admin, views):
+    for module in (admin, transactions):
         monkeypatch.setattr(module, "LONG_TRANSACTION_S", 0)
     topic, name = env.topic(), unique_name("txn")
     with closing(open_transaction(env, topic, name)):

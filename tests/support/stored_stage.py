@@ -9,7 +9,7 @@ from typing import Any
 from rayqueue import Producer
 from rayqueue.client.admin import groups, stages
 from rayqueue.client.admin.core import AdminCore
-from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.common.config.clients import AdminConfig
 from rayqueue.common.protocol.dead_letters import Failure, RecordContent, build_dead_letter
 from rayqueue.common.protocol.stages import Deployment, StageEntry, StageReport, UpdateStageRequest

@@ -20,8 +20,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from rayqueue.client.network.blocking_driver import WAIT_SLICE_S, BlockingDriver
 from rayqueue.client.network.client import DirectCall, NodeConnection
-from rayqueue.client.network.drivers import WAIT_SLICE_S, BlockingDriver
 from rayqueue.common.network.framing import Buffer
 from rayqueue.errors import BrokerNotAvailable, RayQueueError
 

@@ -23,8 +23,9 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import msgspec
 
 from rayqueue.client.arguments import timeout_seconds
+from rayqueue.client.network.blocking_driver import WAIT_SLICE_S
 from rayqueue.client.network.client import copy_error
-from rayqueue.client.network.drivers import WAIT_SLICE_S, resolve
+from rayqueue.client.network.drivers import resolve
 from rayqueue.client.producer.accumulator import CallbackExecutor
 from rayqueue.client.producer.batches import Awaited, BatchSlice, QueuedTable, Span, TopicBatch
 from rayqueue.client.producer.failures import UnnoticedFailures

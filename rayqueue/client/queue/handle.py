@@ -32,8 +32,8 @@ from msgspec.structs import replace
 from rayqueue.client.admin.queues import open_queue_request
 from rayqueue.client.arguments import duration_ms, to_seconds
 from rayqueue.client.consumer.message import Message
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.client.network.direct import DirectCalls
-from rayqueue.client.network.drivers import BlockingDriver
 from rayqueue.client.network.life_cycle import give_back_all
 from rayqueue.client.network.scheduler import Operation, TaskScheduler
 from rayqueue.client.queue.core import Completion, ItemRequest, Put, QueueCore, encode_items, limited_items

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
 from typing import Any
 
-from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.client.network.metadata import ClusterMetadata, PartitionQuery
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.common.config.clients import AdminConfig, adding_cluster_to_errors

@@ -33,7 +33,7 @@ import pyarrow as pa
 
 from rayqueue.client.conversion.large_inputs import divide
 from rayqueue.client.conversion.time_zones import UNKNOWN_ORIGIN, TimeOrigin
-from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.client.network.metadata import PartitionQuery
 from rayqueue.client.producer.futures import BatchFuture
 from rayqueue.client.producer.idempotence import FixedIdentity

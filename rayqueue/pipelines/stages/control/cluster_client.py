@@ -11,7 +11,7 @@ from rayqueue.admin import ledgers
 from rayqueue.client.admin import stages
 from rayqueue.client.admin.core import AdminCore
 from rayqueue.client.admin.rollbacks import roll_back_described_stage
-from rayqueue.client.network.drivers import BlockingDriver
+from rayqueue.client.network.blocking_driver import BlockingDriver
 from rayqueue.common.config.clients import AdminConfig
 from rayqueue.common.format.schema.log_schema import field_tree
 from rayqueue.common.health.stages import StageStatus

@@ -12,7 +12,7 @@ from types import CodeType
 import pytest
 
 from rayqueue import Empty, Full, Queue
-from rayqueue.client.network import client, direct, drivers, scheduler, transport
+from rayqueue.client.network import blocking_driver, client, direct, scheduler, transport
 from rayqueue.client.queue import core
 from rayqueue.client.share import acknowledgements, fetcher
 from rayqueue.testing import InProcessCluster, wait_until
@@ -23,7 +23,7 @@ _METHODS = codes_of(
     direct.DirectCalls,
     client.NodeConnection,
     transport.SocketTransport,
-    drivers.BlockingDriver,
+    blocking_driver.BlockingDriver,
     scheduler.TaskScheduler,
     scheduler.Future,
     core.QueueCore,
@@ -165,7 +165,7 @@ def test_other_threads_are_not_affected_by_interrupts(open_queue):
 
 def test_signal_handler_can_put_the_item_for_which_its_thread_waits(open_queue):
     queue = open_queue()
-    waiting = Interrupter({drivers.BlockingDriver.wait_foreground.__code__}, 1, signal.SIGUSR1)
+    waiting = Interrupter({blocking_driver.BlockingDriver.wait_foreground.__code__}, 1, signal.SIGUSR1)
     previous = signal.signal(signal.SIGUSR1, lambda *_: (queue.put("late"), queue.size()))
     try:
         with waiting.armed():
