@@ -9,43 +9,24 @@ that depends on a write only after it has received `Persisted` for that write.
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import itertools
 import logging
-import secrets
 import uuid
-from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Any, Protocol
 
-import pyarrow as pa
-
 from rayqueue.actors.runtime.actor import REGISTER_TIMEOUT_S, RETRY_BACKOFF_S, Actor
 from rayqueue.actors.runtime.coordinator_directory import CoordinatorAddresses, CoordinatorDirectory
-from rayqueue.common.config.broker import BrokerConfig
 from rayqueue.common.config.settings import Scope
-from rayqueue.common.format.backup import BackupStore
-from rayqueue.common.format.schema.log_schema import LogSchema, evolve, reassigned_names
-from rayqueue.common.format.schema.schema_changes import FieldChange, SchemaDefinition
-from rayqueue.common.format.schema.schemas import (
-    deserialize_schema,
-    has_inferred_types,
-    parse_columns,
-    serialize_schema,
-)
-from rayqueue.common.metadata.records import BrokerRecord, ReplicaActorRecord, SettingsRecord
-from rayqueue.common.metadata.responses import describe_cluster
-from rayqueue.common.metadata.state import ClusterState, MetadataImage
+from rayqueue.common.metadata.state import ClusterState
 from rayqueue.common.metadata.voter import Voter
-from rayqueue.common.network.addresses import format_addresses
 from rayqueue.common.network.connection import ClientConnection
 from rayqueue.common.network.framing import Buffer
-from rayqueue.common.network.tls import load_contexts
 from rayqueue.common.protocol import backlog, controller as rpc, registry, security, tiering
-from rayqueue.common.protocol.api import Api, Empty
+from rayqueue.common.protocol.api import Api
 from rayqueue.common.protocol.backup import CREATE_BACKUP, CreateBackupRequest
 from rayqueue.common.protocol.health import BackupReport, ControllerReport, ProcessReport
 from rayqueue.common.util.backoff import doubled
@@ -55,7 +36,6 @@ from rayqueue.common.util.validation import validate
 from rayqueue.errors import (
     BrokerNotAvailable,
     ConfigError,
-    MissingDependency,
     NotController,
     ProcessReplaced,
     RayQueueError,
@@ -64,29 +44,20 @@ from rayqueue.errors import (
     from_code,
 )
 from rayqueue.server.backup.manager import BackupManager
-from rayqueue.server.backup.ownership import CONCURRENT_DELETIONS, check_new_location
 from rayqueue.server.cluster.address_book import AddressBook
 from rayqueue.server.cluster.cluster_service import describe_or_create
-from rayqueue.server.cluster.health_poller import broker_process
 from rayqueue.server.cluster.options import (
     Address,
     ClusterOverview,
     CoordinatorOptions,
     PlacementReport,
-    broker_name,
-    console_url,
-    coordinator_name,
-    group_coordinator_name,
-    replica_name,
 )
 from rayqueue.server.cluster.peers import PeerConnections
 from rayqueue.server.controller import node as effects
-from rayqueue.server.controller.backup import describe_missing_replicas
 from rayqueue.server.controller.controller import (
     COMMAND_BYTES_MAX,
     MAX_WAIT_MS,
     Call,
-    Controller,
     FormatCluster,
     LogMessage,
     Publish,
@@ -94,31 +65,22 @@ from rayqueue.server.controller.controller import (
     Tick,
 )
 from rayqueue.server.controller.node import CoordinatorNode, KeepAlive
-from rayqueue.server.controller.planner import UNRESPONSIVE_MS
-from rayqueue.server.controller.settings import BACKUP_URI
 from rayqueue.server.controller.topics import ControllerContext
 from rayqueue.server.network.native import NativeSession
+from rayqueue.server.quorum.active_backups import ActiveBackups
+from rayqueue.server.quorum.arrow_schemas import ArrowSchemas
+from rayqueue.server.quorum.controller_view import ControllerView
 from rayqueue.server.quorum.empty_topics import is_known_to_be_empty
 from rayqueue.server.quorum.metadata_publisher import MetadataPublisher, PublishedLog
 from rayqueue.server.quorum.raft_transport import CONNECT_TIMEOUT_S, RaftTransport
-from rayqueue.server.quorum.votes import leaving_votes, stacked_votes
+from rayqueue.server.quorum.request_checks import RequestChecks
 from rayqueue.server.raft import messages as raft
 from rayqueue.server.raft.raft import QuorumStatus, RaftConfig, RaftNode
 from rayqueue.server.raft.storage import RaftStorage
 from rayqueue.server.storage.data_files import (
     CLIENT_TOKEN_FILE,
     MEMBER_TOKEN_FILE,
-    check_backup_location,
-    misplaced_stores,
     save_token,
-)
-from rayqueue.server.tiering.iceberg_types import check_table_types
-from rayqueue.server.tiering.store_check import (
-    CHECK_TIMEOUT_S,
-    check_settings,
-    check_store,
-    check_topic_request,
-    retriable_checks,
 )
 
 log = logging.getLogger(__name__)
@@ -210,6 +172,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         quorum_role: "active", "standby", "empty" if it belongs to no cluster yet, or "" while that is unknown.
         cluster_id: The id of its cluster, or "" while that is unknown.
         addresses: The addresses of all known coordinators by id. Only the event loop may use them.
+        checks: The checks of a request that need I/O.
         node: The state machine, while the metadata log is open. Only the event loop may use it.
     """
 
@@ -226,6 +189,9 @@ class Coordinator(Actor[CoordinatorOptions]):
         self.addresses = dict(options.peers)
         self.node: CoordinatorNode | None = None
         self.placer = create_placer(self) if create_placer else None
+        self.checks = RequestChecks(
+            lambda: self._open_node().image.state, self.connector, self.run_blocking, options.data_dir
+        )
         self._files = files or OsFiles()
         self._directory = CoordinatorDirectory(self._files, options.directory, options.coordinator_id)
         self._transport = RaftTransport(self.connector, self.addresses, self._post, self.spawn)
@@ -243,7 +209,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         self._disk_work = asyncio.Event()
         self._metadata_changed = asyncio.Event()
         self._peers: PeerConnections | None = None
-        self._backups: _ActiveBackups | None = None
+        self._backups: ActiveBackups | None = None
 
         self.server.register(rpc.ALTER_CLUSTER_CONFIG, self._handle_alter_cluster_config)
         self.server.register(CREATE_BACKUP, self._handle_create_backup)
@@ -340,7 +306,7 @@ class Coordinator(Actor[CoordinatorOptions]):
         Raises:
             BrokerNotAvailable: This coordinator is not active.
         """
-        return self.call_on_loop(self._overview)
+        return self.call_on_loop(lambda: self._view().overview(self.connector.owner_uid))
 
     def complete_start(self, wants_copy: bool, is_fresh: bool, timeout_s: float) -> None:
         """Waits until the backup lets the cluster accept writes. The brokers must have started.
@@ -525,8 +491,7 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     async def _handle_command(self, caller: NativeSession, request: Any) -> Any:
         if self.active:
-            with retriable_checks():
-                await check_topic_request(self._open_node().image.state, request, self._ask_brokers)
+            await self.checks.check_topic_request(request)
             if isinstance(request, rpc.CreatePartitionsRequest) and not request.force:
                 request.force = await self._is_empty_compacted_topic(request.name)
         response = await self._submit_for_client(request)
@@ -547,61 +512,10 @@ class Coordinator(Actor[CoordinatorOptions]):
         self._peers = self._peers or PeerConnections(self)
         return self._peers
 
-    async def check_tls_files(self, given: Mapping[str, str | None]) -> None:
-        """Raises `ConfigError` if a change of settings names TLS files that this node cannot load.
-
-        A start cannot turn TLS off, so such a change would keep the cluster from starting again.
-        """
-        changes = BrokerConfig.parse_changes(given)
-        if any(name.startswith(("ssl.", "security.", "external.")) for name in changes):
-            merged = {**self._open_node().image.state.settings.values, **changes}
-            config = BrokerConfig.parse({name: value for name, value in merged.items() if value is not None})
-            await self.run_blocking(load_contexts, config)
-
-    async def check_remote_storage(self, given: Mapping[str, str | None]) -> None:
-        """Raises `ConfigError` if a change of settings names an object store or a catalog that a node cannot use."""
-        state = self._open_node().image.state
-        with retriable_checks():
-            await check_settings(state, given, self._ask_brokers)
-            uri = BrokerConfig.parse_changes(given).get(BACKUP_URI)
-            is_in_use = uri == state.backup.uri and state.backup.reserved > 0
-            if uri is not None and uri != state.restore.copied_from and not is_in_use:
-                await asyncio.to_thread(check_backup_location, uri, self.options.data_dir)
-                await asyncio.to_thread(check_new_location, uri, state)
-                await self.check_backup_store(uri)
-
-    async def check_backup_store(self, uri: str) -> None:
-        """Raises `ConfigError` if a node cannot use a store for the backup."""
-        await check_store(uri, f"{BACKUP_URI}={uri}", self._ask_brokers)
-
-    async def _ask_brokers(self, api: Api[Any, Empty], request: Any) -> str:
-        """Sends a check to all brokers that are running. Returns the first failure as a sentence, or ""."""
-
-        async def ask(broker: BrokerRecord) -> str:
-            try:
-                connection = await self.connector.connect(
-                    broker.host,
-                    broker.port,
-                    CHECK_TIMEOUT_S,
-                    broker_id=broker.broker_id,
-                    incarnation=broker.incarnation,
-                )
-                with closing(connection):
-                    await connection.call(api, request, CHECK_TIMEOUT_S)
-            except BrokerNotAvailable:
-                return ""
-            except (MissingDependency, StorageError, RequestTimeout) as error:
-                return f"Broker {broker.broker_id} on {broker.host} cannot use it. {error}"
-            return ""
-
-        state = self._open_node().image.state
-        brokers = [broker for broker in state.brokers.values() if broker.broker_id not in state.fenced_brokers]
-        return next(filter(None, await asyncio.gather(*map(ask, brokers))), "")
-
     async def _handle_alter_cluster_config(self, request: rpc.AlterClusterConfigRequest) -> rpc.ClusterConfigResponse:
         if self.active:  # A standby may have outdated settings, and it rejects the request anyway.
-            await self.check_tls_files(request.configs)
-            await self.check_remote_storage(request.configs)
+            await self.checks.check_tls_files(request.configs)
+            await self.checks.check_remote_storage(request.configs)
         return await self.submit(request)
 
     async def _handle_metadata(self, caller: NativeSession, request: rpc.MetadataRequest) -> rpc.MetadataResponse:
@@ -617,7 +531,7 @@ class Coordinator(Actor[CoordinatorOptions]):
 
     def _start_backups(self, node: CoordinatorNode, epoch: int) -> None:
         self._stop_backups()
-        self._backups = _ActiveBackups(self, node, self._peer_connections(), epoch)
+        self._backups = ActiveBackups(self, node, self._peer_connections(), epoch)
 
     def _stop_backups(self) -> None:
         if self._backups is not None:
@@ -871,211 +785,11 @@ class Coordinator(Actor[CoordinatorOptions]):
     # The overview
 
     def controller_report(self) -> ControllerReport | None:
-        if self.node is None or self.node.controller is None:
-            return None
-        return self._report_controller(self.node.controller, self.node.raft.status())
+        return self._view().report() if self.active else None
 
-    def _report_controller(self, controller: Controller, quorum: QuorumStatus) -> ControllerReport:
-        state = controller.state
-        placement = self.placer.report if self.placer else PlacementReport()
-        # The metadata does not contain a process that has never registered, so only the placer knows of it.
-        unregistered = [
-            f"{role} {number} on node {placed[number]} has not registered yet."
-            for role, placed, registered in (
-                ("Broker", placement.brokers, state.brokers),
-                ("Coordinator", placement.coordinators, state.coordinators),
-            )
-            for number in sorted(placed.keys() - registered.keys())
-        ]
-        voters = sorted(voter.coordinator_id for voter in quorum.membership.voters)
-        problems = placement.problems + unregistered + quorum.unresponsive_voters(UNRESPONSIVE_MS)
-        problems += describe_missing_replicas(state)
-        obstacles = [f"{actor} {reason}" for actor, reason in self._missing_actors(controller, quorum).items()]
-        obstacles += [description for _, description, _ in quorum.lagging_voters(UNRESPONSIVE_MS)]
-        obstacles += leaving_votes(voters, placement)
-        for stacked in stacked_votes(state, voters, placement):
-            obstacles.append(stacked)
-            problems.append(f"{stacked}. A vote moves there automatically once that node's broker is in service.")
-        for number, node in sorted(placement.moving.items()):
-            obstacles.append(f"broker {number} is about to move to node {node}")
-            problems.append(
-                f"Broker {number} has no eligible node of its own, although node {node} is free. It moves there "
-                "automatically once all replicas are in sync."
-            )
-        if self._backups is not None:
-            problems += self._backups.location_problems() + self._backups.manager.history_problems()
-        fenced = state.fenced_brokers - state.drains.keys()
-        if placement.is_complete:  # The cluster does not wait for an empty broker whose node has left.
-            fenced &= placement.brokers.keys()
-        return ControllerReport(
-            epoch=controller.epoch,
-            metadata_index=controller.end,
-            sessions=set(state.sessions),
-            problems=problems,
-            voters=voters,
-            feature_level=state.feature_level,
-            obstacles=tuple(obstacles),
-            backup=None if self._backups is None else self._backups.manager.report(),
-            fenced_brokers=tuple(broker_process(state.brokers[number]) for number in sorted(fenced)),
-        )
-
-    def _overview(self) -> ClusterOverview:
+    def _view(self) -> ControllerView:
         node = self._open_node()
-        controller = node.controller
-        if controller is None:
+        if node.controller is None:
             raise node.not_controller_error()
-        state = controller.state
-        quorum = node.raft.status()
-        brokers = state.brokers_in_use()
-        replica_actors = [actor for _, actor in sorted(state.replica_actors.items())]
-        incarnations = [broker.incarnation for broker in brokers] + [actor.incarnation for actor in replica_actors]
-        everything = rpc.MetadataRequest(None)
-        config = self.options.config
-        console_broker = state.console_broker() if config.console_enable else None
-        console = state.console if state.console and state.console.broker_id == console_broker else None
-        return ClusterOverview(
-            bootstrap_servers=format_addresses([(broker.host, broker.port) for broker in brokers]),
-            options=dataclasses.replace(self.options, member_token="", owner_uid=self.connector.owner_uid),
-            metadata=describe_cluster(state, everything, controller.end, controller.address, controller.epoch),
-            brokers=brokers,
-            replica_actors=replica_actors,
-            coordinators=[one for number, one in sorted(state.coordinators.items()) if number not in state.retiring],
-            quorum=quorum,
-            sessions=set(filter(controller.has_session, incarnations)),
-            missing=self._missing_actors(controller, quorum),
-            placement=self.placer.report if self.placer else PlacementReport(),
-            controller=self._report_controller(controller, quorum),
-            console_broker=console_broker,
-            console_url=console_url(config, console.host, console.port) if console else None,
-        )
-
-    def _missing_actors(self, controller: Controller, quorum: QuorumStatus) -> dict[str, str]:
-        name = self.options.name
-        state = controller.state
-        running = {number for number, broker in state.brokers.items() if controller.has_session(broker.incarnation)}
-        missing: dict[str, str] = {}
-        if self.placer is not None:
-            placement = self.placer.report
-            voters = {voter.coordinator_id for voter in quorum.membership.voters}
-            if not placement.is_complete:
-                missing[coordinator_name(name, self.options.coordinator_id)] = "is inspecting the nodes"
-            for number in sorted(placement.brokers.keys() - running):
-                missing[broker_name(name, number)] = f"on node {placement.brokers[number]} has not registered"
-            for number in sorted(placement.coordinators.keys() - voters):
-                missing[coordinator_name(name, number)] = f"on node {placement.coordinators[number]} is not a voter yet"
-        for broker_id in sorted(running):
-            for slot in range(state.brokers[broker_id].pool_size):
-                actor = state.replica_actors.get((broker_id, slot))
-                if actor is None or not controller.has_session(actor.incarnation):
-                    missing[replica_name(name, broker_id, slot)] = "has not registered"
-                elif not controller.is_ready(actor):
-                    missing[replica_name(name, broker_id, slot)] = "is opening its partitions"
-            group_actor = state.group_actors.get(broker_id)
-            if group_actor is None or not controller.has_session(group_actor.incarnation):
-                missing[group_coordinator_name(name, broker_id)] = "has not registered"
-        return missing
-
-
-class _ActiveBackups:
-    """Runs a `BackupManager` while a coordinator is active in one epoch. It implements `BackupServices`."""
-
-    def __init__(self, coordinator: Coordinator, node: CoordinatorNode, peers: PeerConnections, epoch: int) -> None:
-        self.epoch = epoch
-        self.incarnation = coordinator.incarnation
-        self._coordinator = coordinator
-        self._node = node
-        self._peers = peers
-        # One thread remains for the rounds, and one for the check of the tiered files.
-        self._pool = ThreadPoolExecutor(CONCURRENT_DELETIONS + 2, "backup")
-        self._checked_settings: SettingsRecord | None = None
-        self._misplaced: asyncio.Future[list[str]] | None = None
-        self.manager = BackupManager(self)
-        self.location_problems()
-        self._task = coordinator.spawn(self.manager.run())
-        self._task.add_done_callback(lambda _: self._pool.shutdown(wait=False, cancel_futures=True))
-
-    def stop(self) -> None:
-        self._task.cancel()
-
-    def location_problems(self) -> list[str]:
-        """Returns the result of `misplaced_stores`. A thread computes it, because a mount can hang."""
-        state = self.image.state
-        if self._misplaced is None or state.settings != self._checked_settings:
-            self._checked_settings = state.settings
-            uris = state.config.backup_uri, state.config.remote_storage_uri
-            self._misplaced = self.run(misplaced_stores, *uris, self._coordinator.options.data_dir)
-        return self._misplaced.result() if self._misplaced.done() else []
-
-    @property
-    def image(self) -> MetadataImage:
-        return self._node.image
-
-    def wall_ms(self) -> int:
-        return wall_ms()
-
-    def random_id(self) -> int:
-        return secrets.randbits(64)
-
-    def open_store(self, uri: str) -> BackupStore:
-        return BackupStore.open(uri)
-
-    def run[T](self, function: Callable[..., T], *args: Any) -> asyncio.Future[T]:
-        return self._coordinator.loop.run_in_executor(self._pool, function, *args)
-
-    async def check_store(self, uri: str) -> None:
-        await self._coordinator.check_backup_store(uri)
-
-    async def call[T](self, actor: ReplicaActorRecord, api: Api[Any, T], request: Any, timeout_s: float) -> T:
-        return await self._peers.call(actor, api, request, timeout_s)
-
-    async def submit(self, request: Any) -> Any:
-        controller = self._node.controller
-        if controller is None or controller.epoch != self.epoch:
-            raise self._node.not_controller_error()
-        return await self._coordinator.submit(request)
-
-
-class ArrowSchemas:
-    """The operations on Arrow schemas that the controller needs. The controller itself does not import pyarrow."""
-
-    def first_columns(self, user_schema: bytes, is_restored: bool = False) -> bytes:
-        """Checks a user's serialized schema, and returns it with opaque extension types.
-
-        Raises:
-            SchemaMismatch: The bytes are not a schema, or the schema cannot be stored.
-        """
-        columns = parse_columns(user_schema, is_restored)
-        return serialize_schema(columns, has_inferred_types(deserialize_schema(user_schema)))
-
-    def check_table_types(self, schema: SchemaDefinition) -> None:
-        """Raises `IncompatibleSchema` if a field has a type that Iceberg lacks."""
-        check_table_types(schema)
-
-    def columns(self, schema: SchemaDefinition) -> dict[str, bool]:
-        """Returns the names of the current columns, and whether each can be the key."""
-        types = pa.types
-        key_types = (
-            types.is_integer,
-            types.is_string,
-            types.is_large_string,
-            types.is_binary,
-            types.is_large_binary,
-            types.is_fixed_size_binary,
-        )
-        # Equal Python objects can have different pickles.
-        return {
-            name: any(is_type(column.storage) for is_type in key_types) and not column.is_pickled
-            for name, column in LogSchema(schema).declared.items()
-        }
-
-    def evolve(self, schema: SchemaDefinition, changes: Sequence[FieldChange], max_record_bytes: int) -> dict[str, str]:
-        """Checks changes, and returns the new name of each column that remains.
-
-        Raises:
-            IncompatibleSchema: A change breaks a rule.
-        """
-        return evolve(schema, changes, max_record_bytes)
-
-    def reassigns_names(self, schema: SchemaDefinition) -> bool:
-        """Returns whether the last change of a schema has given a name another meaning."""
-        return bool(reassigned_names(LogSchema(schema.at_version(schema.version - 1)), LogSchema(schema)))
+        placement = self.placer.report if self.placer else None
+        return ControllerView(node.controller, node.raft.status(), placement, self._backups, self.options)

@@ -52,7 +52,8 @@ from rayqueue.server.kafka.share_fetch import ShareFetchApis
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext
 from rayqueue.server.replication.disk_usage import measure_disk_usage
-from rayqueue.server.replication.replica_manager import ReplicaManager, stored_logs
+from rayqueue.server.replication.log_directories import stored_logs
+from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.replication.upload_apis import UploadApis
 from rayqueue.server.share.active_partition import ShareServices
 from rayqueue.server.share.apis import ShareApis
@@ -293,7 +294,10 @@ class PartitionReplica(BrokerActor):
     async def add_metrics(self, metrics: ProcessMetrics) -> None:
         if self.manager is not None:
             metrics.replica = await self.manager.metrics()
-            figures = {KEPT_QUARANTINES: len(self.manager.kept_quarantines()), **self.manager.scrubber.metrics()}
+            figures = {
+                KEPT_QUARANTINES: len(self.manager.removal.kept_quarantines()),
+                **self.manager.scrubber.metrics(),
+            }
             figures[JOURNAL_FILL] = self.manager.journals.fill
             metrics.named |= {name: {(): value} for name, value in figures.items()}
 

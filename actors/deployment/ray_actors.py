@@ -144,12 +144,14 @@ class Coordinator(_RayActor):
             return str(error)
 
     def apply_settings(self, request: StartSettings) -> None:
-        self._server.call_coroutine(partial(self._server.check_tls_files, request.changes))
+        self._server.call_coroutine(partial(self._server.checks.check_tls_files, request.changes))
         self.check_remote_storage(request.changes)
         self._server.call_coroutine(partial(self._server.submit, request), APPLY_SETTINGS_TIMEOUT_S)
 
     def check_remote_storage(self, changes: Mapping[str, str | None]) -> None:
-        self._server.call_coroutine(partial(self._server.check_remote_storage, changes), APPLY_SETTINGS_TIMEOUT_S)
+        self._server.call_coroutine(
+            partial(self._server.checks.check_remote_storage, changes), APPLY_SETTINGS_TIMEOUT_S
+        )
 
     def raise_feature_level(self, level: int) -> None:
         self._server.call_coroutine(partial(self._server.submit, RaiseFeatureLevel(level)))

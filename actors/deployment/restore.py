@@ -54,7 +54,7 @@ from rayqueue.server.backup.restore import ChosenBackup
 from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings
 from rayqueue.server.raft.messages import InstallSnapshot, Membership, RaftSnapshot
 from rayqueue.server.raft.storage import RaftStorage
-from rayqueue.server.replication.replica_manager import partition_directory
+from rayqueue.server.replication.log_directories import partition_directory
 from rayqueue.server.storage.data_files import (
     IDENTITY_FILE,
     UNUSED_FILE,

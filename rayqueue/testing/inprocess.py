@@ -45,8 +45,8 @@ from rayqueue.common.util.interrupts import InterruptSafeLock
 from rayqueue.errors import NotController, RequestTimeout
 from rayqueue.server.cluster.options import BrokerOptions, CoordinatorOptions, console_url, external_options
 from rayqueue.server.controller.settings import BACKUP_URI, COPY_MODES, RestoreMode, StartSettings, unused_instant_error
+from rayqueue.server.replication.log_directories import MAX_TOPIC_NAME_IN_PATH
 from rayqueue.server.replication.partition import Partition
-from rayqueue.server.replication.replica_manager import MAX_TOPIC_NAME_IN_PATH
 from rayqueue.server.storage import inspection
 from rayqueue.server.storage.data_files import (
     CLIENT_TOKEN_FILE,

@@ -43,6 +43,7 @@ from rayqueue.client.consumer.fetch_collector import FetchCollector
 from rayqueue.client.consumer.fetcher import Fetcher
 from rayqueue.client.consumer.group_start import GroupStart, start_of_new_partitions
 from rayqueue.client.consumer.interactive import current_session
+from rayqueue.client.consumer.member_monitor import MemberMonitor
 from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.client.consumer.message import Message, topic_id_of
 from rayqueue.client.consumer.options import DEFAULT_OPTIONS, ConsumerOptions
@@ -157,10 +158,10 @@ class ConsumerCore:
         self.membership: GroupMembership | None = None
         if config.group_id is not None:
             reader = None if options.is_supervised else self  # A stage's supervisor ends a worker that is stuck.
-            session = current_session()
             self.membership = GroupMembership(
-                metadata, config, self._request_attention, self._describe_lag, options.is_supervised, reader, session
+                metadata, config, self._request_attention, options.is_supervised, current_session()
             )
+            self._monitor = MemberMonitor(self.membership, metadata.scheduler, config, self._describe_lag, reader)
 
         self.needs_attention = True
         self.closing = False

@@ -28,15 +28,7 @@ that assignment. `acquire` therefore checks and takes a partition in one step. I
 the partition later, the coordinator could revoke it in between, see that it is not owned, and assign it to a second
 member.
 
-A member that does not poll keeps the partitions that no other member is waiting for. For the others, the first of these
-rules that applies decides:
-
-1. The member has a *successor*. That is a member that the main thread of an interactive interpreter has created after
-   its last poll of this one, and now polls instead, as when a notebook cell runs again. The member leaves once the
-   successor has waited for a few seconds. It must poll to rejoin, so it leaves at most once for each new consumer.
-2. The application has finished a revoked partition, and has no callback. The member releases it (`hand_over`).
-3. A job holds records of a revoked partition. The member keeps it, because the next owner would repeat the whole job.
-4. The last poll was more than `max.poll.interval.ms` ago. The member leaves.
+`member_monitor` decides when a member that does not poll gives up its partitions.
 """
 
 from __future__ import annotations
@@ -51,14 +43,14 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from functools import partial
 from typing import Any
 
-from rayqueue.client.consumer.hand_over import PartitionReader
+from rayqueue.client.consumer.group_waits import awaited_partitions, find_member
 from rayqueue.client.consumer.interactive import InteractiveSession
 from rayqueue.client.consumer.progress import MemberProgress
 from rayqueue.client.network.client import Channel, NodeConnection, copy_error
 from rayqueue.client.network.coordinators import ATTEMPT_TIMEOUT_S, CoordinatorConnection, coordinator_endpoint
 from rayqueue.client.network.discovery import current_ray_process
 from rayqueue.client.network.metadata import ClusterMetadata
-from rayqueue.client.network.scheduler import Future, ScheduledTask, Timer
+from rayqueue.client.network.scheduler import Future, Operation, ScheduledTask, Timer
 from rayqueue.common.config.clients import ConsumerConfig
 from rayqueue.common.network.addresses import may_be_local_host
 from rayqueue.common.protocol.api import MAX_NAME_CHARACTERS
@@ -77,7 +69,6 @@ from rayqueue.common.protocol.groups import (
     InitialTopic,
     MemberDescription,
     SubscribedExpression,
-    assigned_partitions,
     new_member_id,
 )
 from rayqueue.common.util.validation import validate
@@ -106,14 +97,8 @@ log = logging.getLogger("rayqueue.consumer")
 Partitions = dict[GroupPartition, str]  # The topic name of each partition.
 
 LEAVE_TIMEOUT_S = 3.0
-MONITOR_INTERVAL_S = 1.0
-SUCCESSOR_WAIT_S = 3.0
-# A member logs the reason if it has had no coordinator, or has waited for partitions, for this long.
-WARNING_DELAY_S = 5.0
-EXPLANATION_INTERVAL_S = 10.0
 SETTLED_CHECK_INTERVAL_S = 0.2
 MIN_WAIT_S = 0.001
-MAX_LISTED_ITEMS = 5
 
 FATAL_ERRORS = (
     ClusterRolledBack,
@@ -156,9 +141,7 @@ class GroupMembership:
         config: The consumer's settings, which must include `group.id`.
         on_change: Called on the scheduler when the consumer has one of these steps to do, and when the result of
             `is_settled` may have changed. It must only set a flag and wake the consumer.
-        describe_lag: Returns a phrase about the consumer's lag, for the warning about `max.poll.interval.ms`.
         is_supervised: See `ConsumerOptions`.
-        reader: The consumer. Without it, the member never gives up a partition because another member is waiting.
         session: The result of `current_session`. Without it, the member has no successor and is none.
 
     Attributes:
@@ -174,6 +157,8 @@ class GroupMembership:
         polling: The consumer keeps this True while such a call waits for records. Any thread may set it.
         thread: The consumer sets this to the calling thread in every such call.
         newer_members: The members of the group that the session has created since the last such call, which clears it.
+        is_active: The monitor sets this to whether the consumer has polled in its latest interval.
+        wait_reason: The monitor sets this to the reason why the member has nothing to read, or to "".
         rebalances: The number of times that the coordinator has changed the assignment.
         progress: Decides whether the heartbeats report a problem, and how long the session is.
     """
@@ -183,13 +168,11 @@ class GroupMembership:
         metadata: ClusterMetadata,
         config: ConsumerConfig,
         on_change: Callable[[], object],
-        describe_lag: Callable[[], str] = str,
         is_supervised: bool = False,
-        reader: PartitionReader | None = None,
         session: InteractiveSession | None = None,
     ) -> None:
         assert config.group_id is not None
-        self._is_supervised = is_supervised
+        self.is_supervised = is_supervised
         self.group_id = config.group_id
         self.member_id = new_member_id()
         self.coordinator = CoordinatorConnection(metadata, config.group_id)
@@ -204,6 +187,9 @@ class GroupMembership:
         self.polling = False
         self.thread = None if session is None else session.thread
         self.newer_members: tuple[weakref.ref[GroupMembership], ...] = ()
+        self.session = session
+        self.is_active = False
+        self.wait_reason = ""
         self.rebalances = 0
         self.progress = MemberProgress(config)
 
@@ -213,9 +199,6 @@ class GroupMembership:
         self._scheduler = metadata.scheduler
         self._config = config
         self._on_change = on_change
-        self._describe_lag = describe_lag
-        self._reader = reader
-        self._session = session
         self._subscriptions: dict[str, SubscribedExpression] = {}
         self._assignment: Partitions = {}
 
@@ -234,14 +217,11 @@ class GroupMembership:
         self._may_be_registered = False  # Whether leaving requires a request to the coordinator.
         self._left: Future[None] = Future()
         self._awaits_poll = False  # Whether the member stays out of the group until the next poll.
-        self._is_active = False  # Whether the consumer has polled in the latest interval of the monitor.
-        self._successor_wait_s = 0.0  # The time for which a successor has polled while it was waiting for this member.
-        self._giving_way: ScheduledTask[None] | None = None
 
+        self._watchers: list[Callable[[], Operation[None]]] = []
         self._monitors: list[ScheduledTask[None]] = []
         self._settled_check: ScheduledTask[None] | None = None
         self._settled_epoch = -1
-        self._wait_reason = ""
 
         if session is not None:
             for older in session.members.values():
@@ -280,7 +260,7 @@ class GroupMembership:
             self._on_change()
         if not self.subscribed:
             self.subscribed = True
-            self._monitors = [self._scheduler.spawn(self._monitor()), self._scheduler.spawn(self._explain_waiting())]
+            self._monitors = [self._scheduler.spawn(watch()) for watch in self._watchers]
             self._join_if_wanted()
 
     def _subscriptions_for(self, matches: dict[str, list[str]], existing: Set[str]) -> dict[str, SubscribedExpression]:
@@ -309,7 +289,7 @@ class GroupMembership:
         self.subscribed = self._awaits_poll = False
         self.topics = frozenset()
         self._subscriptions = {}
-        self._wait_reason = ""
+        self.wait_reason = ""
         for monitor in self._monitors:
             monitor.cancel()
         if self.state is MemberState.FATAL:
@@ -400,7 +380,7 @@ class GroupMembership:
         except RayQueueError as error:  # The heartbeats receive the same error and handle it.
             log.debug("Failed to describe group %r: %s", self.group_id, error)
         else:
-            member = _find_member(group, self.member_id)
+            member = find_member(group, self.member_id)
             is_current = member and member.member_epoch == epoch and set(member.topics) == topics == self.topics
             if member and is_current and group.state != "Assigning" and not self._expects_partitions(member, group):
                 self._settled_epoch = epoch
@@ -411,8 +391,8 @@ class GroupMembership:
     def _expects_partitions(self, member: MemberDescription, group: DescribeGroupResponse) -> bool:
         """Returns whether this member has yet to receive its target, or is the standby of a member that it replaces."""
         if member.target:
-            return bool(_awaited_partitions(member))
-        local = {} if self._session is None else self._session.members
+            return bool(awaited_partitions(member))
+        local = {} if self.session is None else self.session.members
         owners = (local.get(other.member_id) for other in group.members if other.assigned)
         return any(owner is not None and self in owner._successors() for owner in owners)
 
@@ -597,7 +577,7 @@ class GroupMembership:
             # The session counts from the time of sending, so that it ends here before it ends on the coordinator.
             remaining = self._unanswered_since + self._session_timeout_ms / 1000 - self._scheduler.now()
             reason = "the coordinator did not respond within session.timeout.ms."
-            if not self._is_supervised:
+            if not self.is_supervised:
                 self._set_timer(remaining, partial(self._rejoin, reason, 0.0))
             self._unanswered_since = None
         self._heartbeat_interval = min(self._config.heartbeat_interval_ms, response.heartbeat_interval_ms) / 1000
@@ -621,154 +601,41 @@ class GroupMembership:
                 self._heartbeat_now()
             self._on_change()
 
-    # A member that does not poll
+    # The interface for the `MemberMonitor`
 
-    def _unblock_group(self, reader: PartitionReader, elapsed: float) -> None:
-        """Applies the rules of the module docstring. `elapsed` is the time since the previous call."""
-        successors = self._successors()
-        waiting = [successor for successor in successors if self._blocks(successor)]
-        if not waiting:
-            self._successor_wait_s = 0.0
-        elif any(successor._is_active for successor in waiting):
-            # While the thread polls neither member, it may still be processing the records of this one.
-            self._successor_wait_s += elapsed
-        if self._is_active or (self._giving_way is not None and not self._giving_way.done):
-            return
-        if self._is_replaced() or self.to_release():
-            self._giving_way = self._scheduler.spawn(self._give_way(reader))
+    def run_while_subscribed(self, *operations: Callable[[], Operation[None]]) -> None:
+        """Makes the first `subscribe` after each `leave` start these operations, and `leave` cancel them."""
+        self._watchers += operations
 
-    def _successors(self) -> list[GroupMembership]:
-        """Returns the newer members that the main thread polls instead of this one. Any thread may call this method."""
-        if self._session is None or self._reader is None or self.polling or self._reader.is_task_running():
-            return []
-        newer = filter(None, (reference() for reference in self.newer_members))
-        in_main_thread = (member for member in newer if member.thread == self.thread == self._session.thread)
-        return [member for member in in_main_thread if self._shares_topics_with(member)]
+    @property
+    def has_assignment(self) -> bool:
+        """Whether the coordinator has assigned any partition, even if the consumer has not acquired it."""
+        return bool(self._assignment)
 
-    def _shares_topics_with(self, other: GroupMembership) -> bool:
+    def shares_topics_with(self, other: GroupMembership) -> bool:
+        """Returns whether another member of this process is in the group and reads some of the same topics."""
         is_member = other.state in (MemberState.JOINING, MemberState.STABLE) and not other._scheduler.stopped
         return is_member and other._network.cluster_id == self._network.cluster_id and bool(other.topics & self.topics)
 
-    def _blocks(self, successor: GroupMembership) -> bool:
-        """Returns whether a successor lacks partitions because of this member."""
-        is_standby = successor.state is MemberState.STABLE and not successor._assignment
-        # A cell that was interrupted before its partitions arrived never acquires them, so none would be revoked.
-        return (is_standby and bool(self.owned)) or bool(self.to_release() or self.to_acquire())
+    def update_session_timeout(self) -> None:
+        """Sends the session timeout of `progress` to the coordinator if it has changed."""
+        if self.progress.session_timeout_ms != self._session_timeout_ms:
+            self._must_send_subscription = True
+            self._heartbeat_now()
 
-    def _is_replaced(self) -> bool:
-        return self._successor_wait_s >= SUCCESSOR_WAIT_S and bool(self._successors())
-
-    async def _give_way(self, reader: PartitionReader) -> None:
-        """Releases the finished partitions. Otherwise it may commit and leave, unless the consumer polls meanwhile."""
-        try:
-            # A successor needs all partitions. It would stop waiting if it received only the revoked ones.
-            if not self._successors() and await reader.hand_over():
-                return
-            is_stuck = self.progress.is_overdue and reader.is_blocking()
-            if not (self._is_replaced() or (is_stuck and await self._is_awaited())):
-                return
-        except RayQueueError as error:  # The heartbeats receive the same error and handle it.
-            log.debug("Failed to give up partitions of group %r: %s", self.group_id, error)
-            return
-        await reader.commit_processed()
-        if self.polled or self.polling or self.state is not MemberState.STABLE:
-            return
-        if self._is_replaced():
-            reason = "the main thread now polls a newer consumer, as when a notebook cell runs again"
-        elif self.progress.is_overdue:
-            reason = "it has exceeded max.poll.interval.ms, and another member is waiting for its partitions"
-        else:
-            return
-        log.warning("Member %s leaves group %r until its next poll, because %s.", self.member_id, self.group_id, reason)
-        self._leave_until_next_poll()
-
-    async def _is_awaited(self) -> bool:
-        """Returns whether another member needs a revoked partition. None does if its topic was deleted, for example."""
-        group = await self.coordinator.call(DESCRIBE_GROUP, DescribeGroupRequest(self.group_id))
-        member = _find_member(group, self.member_id)
-        revoking = set(assigned_partitions(member.revoking)) if member else set()
-        return any(revoking & _awaited_partitions(other) for other in group.members)
-
-    # Monitoring
-
-    async def _monitor(self) -> None:
-        """Enforces `max.poll.interval.ms`, notices pauses of the process, and logs an unreachable coordinator."""
-        scheduler = self._scheduler
-        poll_interval = self._config.max_poll_interval_ms / 1000
-        polled_at = connected_at = scheduler.now()
-        interval = min(MONITOR_INTERVAL_S, poll_interval / 4, self._config.session_timeout_ms / 4000)
-        self.progress.is_overdue = False
-        returned = 0
-        while True:
-            due = scheduler.now() + interval
-            await scheduler.sleep(interval)
-            now = scheduler.now()
-            if not self._is_supervised:
-                self.progress.on_tick(now - due, now)
-            if self.progress.session_timeout_ms != self._session_timeout_ms:
-                self._must_send_subscription = True
-                self._heartbeat_now()
-            # A loop over the consumer takes up to `max.poll.records` prepared messages without a poll.
-            previously_returned, returned = returned, 0 if self._reader is None else self._reader.count_returned()
-            self._is_active = self.polled or self.polling or returned != previously_returned
-            if self._is_active:
-                self.progress.is_overdue = False
-                self.polled = self.polling  # A call that is still waiting counts in the next check too.
-                polled_at = now
-            elif now - polled_at >= poll_interval:
-                self.progress.is_overdue = True
-                self._on_poll_interval_exceeded(now - polled_at)
-                polled_at = math.inf
-            if self._reader is not None:
-                self._unblock_group(self._reader, interval)
-            if self._connection_error() is None:
-                connected_at = now
-            elif now - connected_at >= WARNING_DELAY_S:
-                log.warning("Failed to reach the coordinator of group %r: %s", self.group_id, self._connection_error())
-                connected_at = math.inf
-
-    def _on_poll_interval_exceeded(self, elapsed: float) -> None:
-        if self.state not in (MemberState.JOINING, MemberState.STABLE):
-            return
-        leaves = self._config.max_poll_interval_action == "leave"
-        lag = self._describe_lag()
-        log.warning(
-            "A member of group %r has not polled for %.0f s (max.poll.interval.ms). %s%s.",
-            self.group_id,
-            elapsed,
-            "It leaves the group until the next poll" if leaves else "It keeps its partitions for now",
-            f" ({lag})" if lag else "",
-        )
-        if leaves:
-            self._leave_until_next_poll()
-
-    def _leave_until_next_poll(self) -> None:
+    def leave_until_next_poll(self) -> None:
+        """Leaves the group, and keeps the subscription."""
         self._awaits_poll = True
         self._start_leaving()
 
-    async def _explain_waiting(self) -> None:
-        """Logs the reason when the member owns nothing for a while, or keeps waiting for `is_settled`."""
-        while True:
-            was_waiting = self._is_waiting()
-            epoch = self.epoch
-            await self._scheduler.sleep(EXPLANATION_INTERVAL_S if self._wait_reason else WARNING_DELAY_S / 2)
-            reason = ""
-            if was_waiting and self._is_waiting() and epoch == self.epoch:
-                try:
-                    group = await self.coordinator.call(DESCRIBE_GROUP, DescribeGroupRequest(self.group_id))
-                    reason = _explain_wait(group, self.member_id)
-                except RayQueueError as error:
-                    reason = f"the group cannot be described: {error}"
-            if reason and reason != self._wait_reason:
-                log.warning("Member %s of group %r has nothing to read: %s", self.member_id, self.group_id, reason)
-            self._wait_reason = reason
-
-    def _is_waiting(self) -> bool:
+    def is_waiting(self) -> bool:
+        """Returns whether the member owns nothing, or waits for the result of `is_settled`."""
         if self.state is not MemberState.STABLE or self.lost or self.to_acquire():
             return False
         return not self.owned or (self._settled_check is not None and not self._settled_check.done)
 
-    def _connection_error(self) -> RayQueueError | None:
+    def connection_error(self) -> RayQueueError | None:
+        """Returns the reason why the heartbeats do not reach the coordinator, or None."""
         task = self._heartbeat_task
         return None if task is None or task.done else task.last_error
 
@@ -777,9 +644,9 @@ class GroupMembership:
         text = f"group {self.group_id!r}: {self.error or self.state.value}"
         if self.state is MemberState.STABLE:
             text += f" with the id {self.member_id} and {len(self.owned)} partitions in epoch {self.epoch}"
-        if error := self._connection_error():
+        if error := self.connection_error():
             return f"{text}; the coordinator is unreachable: {error}"
-        return f"{text}; {self._wait_reason}" if self._wait_reason and not self.owned else text
+        return f"{text}; {self.wait_reason}" if self.wait_reason and not self.owned else text
 
     def validate(self) -> None:
         """Asserts the invariants."""
@@ -792,33 +659,3 @@ class GroupMembership:
 def _pattern_key(pattern: str) -> str:
     """Returns an id for a pattern that fits into a request and cannot be a topic name."""
     return "^" + hashlib.sha256(pattern.encode(errors="backslashreplace")).hexdigest()[:32]
-
-
-def _find_member(group: DescribeGroupResponse, member_id: str) -> MemberDescription | None:
-    return next((member for member in group.members if member.member_id == member_id), None)
-
-
-def _awaited_partitions(member: MemberDescription) -> set[tuple[str, int]]:
-    """Returns the partitions of a member's target assignment that other members have not released yet."""
-    return set(assigned_partitions(member.target)) - set(assigned_partitions(member.assigned))
-
-
-def _explain_wait(group: DescribeGroupResponse, member_id: str) -> str:
-    """Returns the reason why a member has no partitions or not all of them, or "" if there is none."""
-    member = _find_member(group, member_id)
-    if member is None:
-        return ""
-    if not member.target:
-        total = sum(len(topic.partitions) for other in group.members for topic in other.target)
-        if not total:
-            return "no subscribed topic exists"
-        return f"{len(group.members)} members share {total} partitions, so it is a standby"
-    awaited = _awaited_partitions(member)
-    owners = [
-        f"{topic}-{number} from member {other.member_id} ({other.client_id} on {other.host})"
-        for other in group.members
-        for topic, number in assigned_partitions(other.revoking)
-        if (topic, number) in awaited
-    ]
-    more = f" and {len(owners) - MAX_LISTED_ITEMS} more" if len(owners) > MAX_LISTED_ITEMS else ""
-    return f"it is waiting for {', '.join(owners[:MAX_LISTED_ITEMS])}{more}" if owners else ""

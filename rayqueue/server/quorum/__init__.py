@@ -1,1 +1,1 @@
-"""The I/O of a coordinator, around the state machines in `controller` and `raft`."""
+"""What a coordinator does around the state machines in `controller` and `raft`."""

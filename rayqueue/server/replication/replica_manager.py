@@ -8,12 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import random
-import re
-import time
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from functools import cache, partial
+from functools import cache
 from itertools import islice
 
 import msgspec
@@ -30,8 +26,7 @@ from rayqueue.common.format.batch_header import (
 )
 from rayqueue.common.format.ipc import declared_decompressed_size
 from rayqueue.common.format.log.pruning import ALL_COLUMNS, prune
-from rayqueue.common.format.log.segment import DATA_SUFFIX, LogSlice
-from rayqueue.common.format.log.segment_file import segment_offsets
+from rayqueue.common.format.log.segment import LogSlice
 from rayqueue.common.format.schema.log_schema import SchemaHistory
 from rayqueue.common.metadata.records import (
     ClusterRecord,
@@ -55,21 +50,19 @@ from rayqueue.common.protocol.replica import MAX_DECOMPRESSED_REQUEST_BYTES, Map
 from rayqueue.common.protocol.transactions import PartitionMarker
 from rayqueue.common.security.acls import Operation, ResourceType
 from rayqueue.common.security.caller import Caller
-from rayqueue.common.util.commands import advised
-from rayqueue.common.util.files import FileSystem, storage_errors
 from rayqueue.errors import (
-    CorruptRecord,
     NotLeaderOrFollower,
     RayQueueError,
     RecordTooLarge,
-    StorageError,
     UnknownTopicOrPartition,
-    UnsupportedVersion,
 )
 from rayqueue.server.network.connection import ServerConnection
 from rayqueue.server.replication.context import Callbacks, ReplicaContext, TokenBucket
 from rayqueue.server.replication.controller_channel import CallController, ControllerChannel, PartitionKey
 from rayqueue.server.replication.journal import Journals
+from rayqueue.server.replication.log_cleaning import LogCleaning
+from rayqueue.server.replication.log_directories import partition_directory
+from rayqueue.server.replication.log_removal import LogRemoval, may_delete_removed_log
 from rayqueue.server.replication.log_validator import LogValidator, ValidatedBatch
 from rayqueue.server.replication.partition import BatchSource, FetchIsolation, Partition
 from rayqueue.server.replication.partition_state import NO_EPOCH, Assignment, RemoteState, TopicMetadata
@@ -77,9 +70,6 @@ from rayqueue.server.replication.pending_appends import ACKS_ALL, AppendOrigin, 
 from rayqueue.server.replication.remote_log import RemoteCache
 from rayqueue.server.replication.replica_fetcher import ReplicaFetcherManager
 from rayqueue.server.replication.scrubber import Scrubber
-from rayqueue.server.storage.cleaner import LogCleaner, needs_cleaning
-from rayqueue.server.storage.log import Log, marker_path
-from rayqueue.server.storage.quarantine import Quarantine
 
 logger = logging.getLogger(__name__)
 
@@ -92,58 +82,15 @@ BATCHES_PER_WRITE = 8 * BATCHES_PER_STEP  # This many are appended together, so 
 
 PARTITIONS_PER_STEP = 100  # Periodic tasks yield to the loop after this many partitions.
 PARTITIONS_PER_METADATA_STEP = 500
-CLEANER_RETRY_S = 60.0
 COUNTER_MODULUS = 1 << 62
 MAX_REPORTED_FAILURES = 100  # A report names this many topics whose compression fails.
 
-# A file name has at most 255 bytes, and a topic name can have 249.
-MAX_TOPIC_NAME_IN_PATH = 150
-# The name of a log's directory, of its marker or of one of its quarantines.
-_LOG_NAME = re.compile(
-    r"(?P<log>.+-(?P<topic_id>[0-9a-f]{32})-(?P<partition>\d+))(\.deleted|\.unwritten|(\.[a-z0-9.-]+)?\.quarantine)?"
-)
 
 # The records that affect all partitions. A `ClusterRecord` raises the feature level.
 _AFFECTING_ALL = (SettingsRecord, ClusterRecord)
 
 # A batch with its message, and with the optional columns that it should get.
 _DeferredValidation = tuple[Partition, PendingBatch, Buffer, int]
-
-
-def partition_directory(broker_directory: str, topic: str, topic_id: bytes, partition: int) -> str:
-    """Returns the directory of a replica. The topic id separates a recreated topic from the deleted one."""
-    name = f"{topic[:MAX_TOPIC_NAME_IN_PATH]}-{topic_id.hex()}-{partition}"
-    return os.path.join(broker_directory, "partitions", name)
-
-
-def stored_logs(files: FileSystem, broker_directory: str) -> tuple[list[PartitionKey], list[PartitionKey]]:
-    """Returns the partitions whose logs have a marker, and those that have segments but no marker.
-
-    Recovery notices if any other file of a log with a marker is missing.
-
-    Raises:
-        StorageError: The logs cannot be listed.
-    """
-    parent = os.path.join(broker_directory, "partitions")
-    with storage_errors(f"Failed to list the logs in {broker_directory}"):
-        markers = _list_markers(files, broker_directory)
-        unmarked = []
-        for name in sorted(set(files.list_directory(parent) or []).difference(markers)):
-            match = _LOG_NAME.fullmatch(name)
-            if match is None or match["log"] != name:  # A quarantine or a deleted log has a suffix.
-                continue
-            if segment_offsets(files.list_directory(os.path.join(parent, name)) or [], DATA_SUFFIX):
-                unmarked.append(_partition_key(match))
-    return [_partition_key(match) for match in map(_LOG_NAME.fullmatch, sorted(markers)) if match], unmarked
-
-
-def _list_markers(files: FileSystem, broker_directory: str) -> list[str]:
-    any_marker = marker_path(os.path.join(broker_directory, "partitions", "log"))
-    return files.list_directory(os.path.dirname(any_marker)) or []
-
-
-def _partition_key(name: re.Match[str]) -> PartitionKey:
-    return bytes.fromhex(name["topic_id"]), int(name["partition"])
 
 
 class ValidatedAppend(msgspec.Struct, gc=False):
@@ -174,6 +121,7 @@ class ReplicaManager:
             first metadata is applied.
         journals: The journals of this slot.
         scrubber: Checks the closed segments of the partitions for damage.
+        removal: Deletes the logs that are no longer hosted, and knows the kept quarantines.
         schema_listeners: The functions to call after the schema of any topic may have changed.
     """
 
@@ -192,6 +140,7 @@ class ReplicaManager:
         self.schema_listeners: dict[Callable[[], None], None] = {}
         self.journals = Journals(context, slot, pool_size)
         self.scrubber = Scrubber(context, slot, self.partitions)
+        self.removal = LogRemoval(context, slot, self.partitions)
         self._slot = slot
         self._controller = ControllerChannel(context, slot, call_controller)
         self._fetchers = ReplicaFetcherManager(context, connector)
@@ -205,18 +154,7 @@ class ReplicaManager:
         self._stopping = False
         self._opening: dict[asyncio.Task[None], None] = {}
         self._when_opened: list[Callable[[], None]] = []
-        self._closing: dict[PartitionKey, asyncio.Task[bool]] = {}
-        self._undeleted: dict[PartitionKey, str] = {}  # The directories whose deletion has failed or must wait.
-        self._cleaning: asyncio.Task[None] | None = None
-        self._cleaning_user_topic = False
-        self._cleaner_retry_s: dict[Partition, float] = {}
-        self._cleaner_bucket = TokenBucket(context.config.log_cleaner_io_max_bytes_per_second, time.monotonic)
-        seed = random.Random(context.incarnation)
-        self._cleaner = LogCleaner(
-            context.config.log_cleaner_dedupe_buffer_size,
-            self._throttle_cleaner,
-            (seed.getrandbits(64), seed.getrandbits(64)),
-        )
+        self._cleaning = LogCleaning(context, self.partitions)
 
     def check_serving(self) -> None:
         """Raises `NotLeaderOrFollower` if this process is starting or stopping."""
@@ -512,7 +450,7 @@ class ReplicaManager:
         if self._stopping or not self._is_registered(state):
             return
         if not self._started:
-            self._refresh_quarantines()
+            self.removal.refresh_quarantines()
         self.context.backup = state.backup
         self._update_throttle(state.reassignment_throttle)
         self._free_buffers({record.topic_id for record in records if isinstance(record, RetentionHoldRecord)})
@@ -570,7 +508,7 @@ class ReplicaManager:
             return
         if not self._started:
             self._started = True
-            self._delete_stray_logs(state)
+            self.removal.delete_stray_logs(state)
             self.context.spawn(self._run_periodic_tasks())
             self._when_opened.append(self.scrubber.start)
         self._notify_if_opened()
@@ -619,7 +557,7 @@ class ReplicaManager:
             self.partitions[key].update(assignment)
             return
         directory = partition_directory(self.context.directory, topic.name, *key)
-        self._undeleted.pop(key, None)
+        closing = self.removal.keep(key)
         partition = self.partitions[key] = Partition(
             self.context,
             self.journals,
@@ -632,7 +570,7 @@ class ReplicaManager:
             self._on_log_failure,
         )
         self._partitions_by_topic.setdefault(topic.topic_id, {})[key[1]] = partition
-        task = partition.health.open(self.unclean_start, self._closing.get(key))
+        task = partition.health.open(self.unclean_start, closing)
         self._opening[task] = None
         task.add_done_callback(self._opened)
 
@@ -657,9 +595,9 @@ class ReplicaManager:
 
     def _remove_reassigned(self, state: ClusterState, key: PartitionKey, record: PartitionRecord) -> None:
         has_left_broker = self.context.broker_id not in record.replicas
-        may_delete = has_left_broker and _may_delete_removed_log(state, record)
+        may_delete = has_left_broker and may_delete_removed_log(state, record)
         if has_left_broker and not may_delete and key in self.partitions:
-            self._undeleted[key] = self.partitions[key].directory  # See `_delete_remaining_logs`.
+            self.removal.delete_later(self.partitions[key])
         self._remove(key, NotLeaderOrFollower("The partition was reassigned."), delete=may_delete)
 
     def _remove(self, key: PartitionKey, error: RayQueueError, delete: bool) -> None:
@@ -668,103 +606,8 @@ class ReplicaManager:
             del self._partitions_by_topic[key[0]][key[1]]
             if not self._partitions_by_topic[key[0]]:
                 del self._partitions_by_topic[key[0]]
-            self._cleaner_retry_s.pop(partition, None)
-            self._track_closing(key, partition.close(error, delete), partition.directory if delete else None)
-
-    def _track_closing(self, key: PartitionKey, task: asyncio.Task[bool], deleted_directory: str | None) -> None:
-        self._closing[key] = task
-        task.add_done_callback(partial(self._closed, key, deleted_directory))
-
-    def _closed(self, key: PartitionKey, deleted_directory: str | None, task: asyncio.Task[bool]) -> None:
-        if self._closing.get(key) is task:
-            del self._closing[key]
-            has_failed = not task.cancelled() and task.exception() is None and not task.result()
-            if has_failed and deleted_directory is not None and key not in self.partitions:
-                self._undeleted[key] = deleted_directory
-
-    def _start_deleting(self, key: PartitionKey, directory: str) -> None:
-        self._track_closing(key, self.context.spawn(self._delete_stray_log(key, directory)), directory)
-
-    def _delete_stray_logs(self, state: ClusterState) -> None:
-        """Deletes the logs of this slot that were deleted or reassigned while no process was running."""
-        files = self.context.files
-        parent = os.path.join(self.context.directory, "partitions")
-        try:
-            names = {*(files.list_directory(parent) or []), *_list_markers(files, self.context.directory)}
-        except OSError as error:
-            logger.warning("Failed to list the logs in %s: %s", parent, error)
-            return
-        for match in filter(None, map(_LOG_NAME.fullmatch, sorted(names))):
-            key = _partition_key(match)
-            if key in self._closing or not self._is_stray(state, key):
-                continue
-            if key[0] in state.deleted:
-                self._start_deleting(key, os.path.join(parent, match["log"]))
-            else:  # After a restart of the cluster, the controller may not have noticed yet that the leader is down.
-                self._undeleted[key] = os.path.join(parent, match["log"])
-
-    def _delete_remaining_logs(self) -> None:
-        """Starts the deletions that have failed or have waited."""
-        state = self.context.metadata
-        for key in list(self._undeleted):
-            record = self._record_in_slot(state, key)
-            may_delete = record is None or _may_delete_removed_log(state, record)
-            if may_delete and key not in self._closing:
-                self._start_deleting(key, self._undeleted.pop(key))
-
-    def _is_stray(self, state: ClusterState, key: PartitionKey) -> bool:
-        if key[0] not in state.topics_by_id:
-            return key[0] in state.deleted and self._slot == 0
-        record = self._record_in_slot(state, key)
-        return record is not None and self.context.broker_id not in record.replicas
-
-    def _record_in_slot(self, state: ClusterState, key: PartitionKey) -> PartitionRecord | None:
-        """Returns a partition if its files on this broker belong to this slot, even after it has been reassigned."""
-        topic = state.topics_by_id.get(key[0])
-        if topic is None or key[1] >= len(topic.partitions):
-            return None
-        record = topic.partitions[key[1]]
-        return record if record.slot % state.brokers[self.context.broker_id].pool_size == self._slot else None
-
-    async def _delete_stray_log(self, key: PartitionKey, directory: str) -> bool:
-        context = self.context
-        try:
-            await context.loop.run_in_executor(
-                context.write_pool, context.quarantines.remove_replica, directory, context.loss_epoch_of_removed(key)
-            )
-        except (StorageError, UnsupportedVersion) as error:
-            logger.warning("Failed to delete %s: %s", directory, error)
-            return False
-        logger.info("Deleted %s, whose partition was deleted or reassigned", directory)
-        return True
-
-    # Quarantines
-
-    def _refresh_quarantines(self) -> None:
-        try:
-            self.context.quarantines.refresh()
-        except StorageError as error:
-            logger.warning("%s", error)
-
-    def _delete_quarantines_of_deleted_topics(self) -> None:
-        """Deletes the quarantines that were kept after a reassignment, when their topic is deleted."""
-        for quarantine in self.context.quarantines.all:
-            key = _key_of_quarantine(quarantine)
-            if key is not None and key[0] in self.context.metadata.deleted and key not in self._closing:
-                self._start_deleting(key, quarantine.log_directory)
-
-    def kept_quarantines(self) -> list[str]:
-        """Returns one description for each kept quarantine of this slot. Any thread may call this method."""
-        state = self.context.metadata
-        descriptions = []
-        for quarantine in self.context.quarantines.all:
-            key = _key_of_quarantine(quarantine)
-            if key is None or not quarantine.is_kept:
-                continue
-            topic = state.topics_by_id.get(key[0])
-            if topic is not None and self._record_in_slot(state, key) is not None:
-                descriptions.append(_describe_kept(quarantine, topic.name, key[1]))
-        return descriptions
+            self._cleaning.forget(partition)
+            self.removal.close(partition, error, delete)
 
     # Retention and compaction
 
@@ -773,13 +616,13 @@ class ReplicaManager:
         while not self._stopping:
             await asyncio.sleep(context.config.log_retention_check_interval_ms / 1000)
             if not self._stopping:
-                self._delete_remaining_logs()
+                self.removal.delete_remaining_logs()
             if context.quarantines.all:
-                await context.loop.run_in_executor(context.read_pool, self._refresh_quarantines)
-                self._delete_quarantines_of_deleted_topics()
+                await context.loop.run_in_executor(context.read_pool, self.removal.refresh_quarantines)
+                self.removal.delete_quarantines_of_deleted_topics()
             for partition in await self._check_partitions():
                 partition.retention.schedule()
-            self._start_cleaning()
+            self._cleaning.start()
             self.journals.schedule_removal()
             if not self._opening:
                 context.journal_replay.forget()
@@ -788,9 +631,7 @@ class ReplicaManager:
         """Runs retention, compaction and compression without waiting for the interval, until they have finished."""
         due = await self._check_partitions()
         await asyncio.gather(*(partition.retention.catch_up_and_enforce() for partition in due))
-        if self._cleaning is not None:  # That pass may have missed the segments that were closed just now.
-            await self._cleaning
-        await self._start_cleaning()
+        await self._cleaning.clean_now()
         await asyncio.gather(*(partition.compression.compress_now() for partition in self.partitions.values()))
 
     async def _check_partitions(self) -> list[Partition]:
@@ -805,82 +646,13 @@ class ReplicaManager:
             due += await context.loop.run_in_executor(context.read_pool, _retention_due, context, step)
         return due
 
-    def _start_cleaning(self) -> asyncio.Task[None]:
-        if self._cleaning is None or self._cleaning.done():
-            self._cleaning = self.context.spawn(self._clean_logs(list(self.partitions.values())))
-        return self._cleaning
-
-    async def _clean_logs(self, partitions: list[Partition]) -> None:
-        context = self.context
-        self._cleaner.set_memory(context.config.log_cleaner_dedupe_buffer_size)
-        knows_holds = await self._catch_up_for_cleaning(partitions)
-        for partition in partitions:
-            log = partition.log
-            wall_ms = context.wall_ms()
-            if log is None or not partition.is_cleanable or not needs_cleaning(log, wall_ms):
-                continue
-            if context.loop.time() < self._cleaner_retry_s.get(partition, 0.0):
-                continue
-            self._cleaning_user_topic = partition.topic.name not in INTERNAL_TOPICS
-            producer_ids = frozenset(partition.unified_log.producers.entries)
-            bounds = partition.read_bounds(FetchIsolation.TXN_COMMITTED)
-            clean = partial(
-                self._cleaner.clean,
-                log,
-                wall_ms,
-                bounds.limit,
-                producer_ids,
-                partition.tombstone_limit() if knows_holds or not _may_be_held(partition) else 0,
-                bounds.aborted,
-                partition.retention_limit,
-            )
-            try:
-                await context.loop.run_in_executor(context.cleaner_pool, clean)
-            except RayQueueError as error:
-                if partition.is_cleanable and partition.log is log:
-                    self._cleaner_retry_s[partition] = context.loop.time() + CLEANER_RETRY_S
-                    await self._cleaning_failed(partition, log, error)
-                elif log.failed:
-                    partition.health.handle_disk_error(log, "compact the log", error)
-            partition.wake_subscribers()  # Consumers that map the log must switch to its new files.
-            partition.compression.schedule()
-
-    async def _catch_up_for_cleaning(self, partitions: list[Partition]) -> bool:
-        """Returns whether the metadata is up to date. Only then may tombstones that a stage can need expire."""
-        wall_ms = self.context.wall_ms()
-        logs = [partition.log for partition in partitions if _may_be_held(partition)]
-        if not any(log is not None and needs_cleaning(log, wall_ms) for log in logs):
-            return False
-        try:
-            await self.context.catch_up()
-        except RayQueueError as error:
-            logger.debug("Compaction keeps the tombstones, because the metadata may lack a hold: %s", error)
-            return False
-        return True
-
-    async def _cleaning_failed(self, partition: Partition, log: Log, error: RayQueueError) -> None:
-        partition.health.handle_disk_error(log, "compact the log", error)
-        if isinstance(error, CorruptRecord) and error.offset is not None:
-            try:
-                await partition.verify(error.offset, in_background=True)
-            except RayQueueError as result:
-                logger.info("Checked partition %s after the failed compaction: %s", partition, result)
-
-    def _throttle_cleaner(self, size: int) -> None:
-        """Limits the cleaner's rate and its use of the disk's reserve. This runs on the cleaner's thread."""
-        if self._cleaning_user_topic:
-            self.context.disk_space.check_room_for_compaction()
-        self._cleaner_bucket.bytes_per_s = self.context.config.log_cleaner_io_max_bytes_per_second
-        self._cleaner_bucket.take(size)
-        time.sleep(self._cleaner_bucket.delay_s())
-
     # Status and shutdown
 
     def problems(self) -> list[str]:
         """Describes each partition that has a problem, and each kept quarantine. Any thread may call this method."""
         partitions = list(self.partitions.values())
         problems = [f"{partition}: {problem}" for partition in partitions if (problem := partition.problem)]
-        return problems + self.kept_quarantines()
+        return problems + self.removal.kept_quarantines()
 
     def compression_failures(self) -> dict[str, str]:
         """Returns `ProcessReport.compression_failures`. Any thread may call this method."""
@@ -924,7 +696,7 @@ class ReplicaManager:
         self._partitions_by_topic.clear()
         self._fetchers.close()
         flushed = await asyncio.gather(*closing)
-        await asyncio.gather(*self._closing.values())
+        await self.removal.wait_until_closed()
         if self._started:
             await self.journals.close()
         self.context.close()
@@ -938,36 +710,6 @@ async def _run_steps(steps: Iterator[None], connection: ServerConnection) -> Non
             await asyncio.sleep(0)
     finally:
         connection.resume_reading()
-
-
-def _key_of_quarantine(quarantine: Quarantine) -> PartitionKey | None:
-    name = _LOG_NAME.fullmatch(os.path.basename(quarantine.log_directory))
-    return None if name is None else _partition_key(name)
-
-
-def _describe_kept(quarantine: Quarantine, topic: str, partition: int) -> str:
-    dump = advised("log dump", quarantine.path, from_offset=quarantine.lost_offset, skip_aborted=True, json=True)
-    produce = advised("topic produce", topic, input_format="json")
-    append = (
-        "The partition can still have some of them, or newer values for their keys, and other brokers can have kept "
-        f"the same ones. Select those that you need, and pass them to {produce}. "
-    )
-    return (
-        f"{topic}-{partition}: The partition may have lost acknowledged records. The broker has kept its copy of them, "
-        f"which starts at offset {quarantine.lost_offset}. To print them, run {dump} on the broker's node. "
-        + ("" if topic in INTERNAL_TOPICS else append)
-        + f"Then remove the directory {quarantine.path}, which ends this report."
-    )
-
-
-def _may_be_held(partition: Partition) -> bool:
-    return partition.config.retention_wait_for_stages and partition.topic.name not in INTERNAL_TOPICS
-
-
-def _may_delete_removed_log(state: ClusterState, record: PartitionRecord) -> bool:
-    """Returns whether the present replicas can be trusted, so that a former one may delete its log."""
-    # They may have lost power. The metadata shows that loss only after they have returned.
-    return state.is_online(record, record.leader) and not state.damage(record)
 
 
 def _endpoints(state: ClusterState, record: PartitionRecord) -> dict[int, Endpoint]:

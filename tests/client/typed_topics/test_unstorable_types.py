@@ -8,13 +8,13 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.client.conversion.rows import RowValidator
 from rayqueue.client.record_text.exported_records import ParquetExport
 from rayqueue.common.format.schema.log_schema import evolve
 from rayqueue.common.format.schema.schema_changes import ROOT_ID, AddField, DropField
 from rayqueue.common.format.schema.schemas import opaque_columns, serialize_schema
 from rayqueue.errors import IncompatibleSchema, SchemaMismatch
+from rayqueue.server.quorum.arrow_schemas import ArrowSchemas
 from tests.common.codec.twins import converter_of
 from tests.support.column_samples import UNSUPPORTED
 from tests.support.schemas import typed_definition, typed_schema

@@ -12,7 +12,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from rayqueue import TopicPartition, aio, errors
-from rayqueue.client.consumer import membership
+from rayqueue.client.consumer import member_monitor
 from rayqueue.client.consumer.options import ConsumerOptions
 from rayqueue.consumer import InternalConsumer
 from rayqueue.testing import wait_until
@@ -27,8 +27,8 @@ SUCCESSOR_WAIT_S = 0.2
 
 @pytest.fixture(autouse=True)
 def short_waits(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(membership, "MONITOR_INTERVAL_S", SUCCESSOR_WAIT_S / 4)
-    monkeypatch.setattr(membership, "SUCCESSOR_WAIT_S", SUCCESSOR_WAIT_S)
+    monkeypatch.setattr(member_monitor, "MONITOR_INTERVAL_S", SUCCESSOR_WAIT_S / 4)
+    monkeypatch.setattr(member_monitor, "SUCCESSOR_WAIT_S", SUCCESSOR_WAIT_S)
 
 
 @pytest.fixture
@@ -194,7 +194,7 @@ def test_cell_that_runs_again_reads_all_partitions(env: Env, group, interactive,
 
 
 CELL = """\
-import rayqueue.client.consumer.membership as membership, rayqueue; membership.SUCCESSOR_WAIT_S = 0.2
+import rayqueue.client.consumer.member_monitor as monitor, rayqueue; monitor.SUCCESSOR_WAIT_S = 0.2
 older = rayqueue.Consumer({topic!r}, {settings!r}); assert older.poll(30)
 newer = rayqueue.Consumer({topic!r}, {settings!r}); print("read again:", newer.poll(30).offset)
 """

@@ -9,7 +9,6 @@ import pyarrow as pa
 import pytest
 
 from rayqueue import errors
-from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.common.config.broker import BrokerConfig
 from rayqueue.common.config.topic import TopicConfig
 from rayqueue.common.format import ipc
@@ -20,6 +19,7 @@ from rayqueue.common.format.schema.log_schema import SchemaHistory
 from rayqueue.common.format.schema.schema_changes import MAX_SCHEMA_BYTES, SchemaDefinition
 from rayqueue.common.format.schema.schemas import MAX_COLUMNS, deserialize_schema, serialize_schema
 from rayqueue.common.protocol.controller import CREATE_TOPICS, CreateTopicsRequest, TopicInfo, TopicSpec
+from rayqueue.server.quorum.arrow_schemas import ArrowSchemas
 from rayqueue.server.replication.log_validator import LogValidator
 from tests.server.network.client import TIME, Batch, WireClient, error_of, produce
 from tests.support.env import unique_name

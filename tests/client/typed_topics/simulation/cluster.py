@@ -18,7 +18,6 @@ from typing import Any
 
 import pyarrow as pa
 
-from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.client.network.client import NetworkClient, NodeConnection
 from rayqueue.client.network.metadata import ClusterMetadata
 from rayqueue.client.network.scheduler import Operation, TaskScheduler
@@ -61,6 +60,7 @@ from rayqueue.errors import BrokerNotAvailable, NotLeaderOrFollower, RayQueueErr
 from rayqueue.pipelines.stages.worker.output import OutputProducer
 from rayqueue.producer import Producer
 from rayqueue.server.controller.controller import Applied, SessionOpened
+from rayqueue.server.quorum.arrow_schemas import ArrowSchemas
 from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.server.replication.producer_state import ProducerStateManager
 from tests.client.typed_topics.simulation.model import Model

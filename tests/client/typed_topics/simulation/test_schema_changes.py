@@ -13,7 +13,6 @@ import pandas as pd
 import pyarrow as pa
 import pytest
 
-from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.client.conversion import name_changes
 from rayqueue.client.producer import topic as producer_topic
 from rayqueue.client.producer.idempotence import SequenceState
@@ -28,6 +27,7 @@ from rayqueue.pipelines.stages.spec import StageSpec
 from rayqueue.pipelines.stages.waiting import ClusterWait
 from rayqueue.pipelines.stages.worker import output
 from rayqueue.server.controller import topics
+from rayqueue.server.quorum.arrow_schemas import ArrowSchemas
 from tests.client.typed_topics.simulation.cluster import TOPIC, Cluster, SimulatedOutput, SimulatedProducer
 from tests.client.typed_topics.simulation.model import PLACE_ID
 from tests.simulation.framework import slow_but

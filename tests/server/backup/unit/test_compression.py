@@ -32,7 +32,7 @@ from rayqueue.common.metadata.records import ConfigRecord
 from rayqueue.common.util.files import MAX_RESERVE_SHARE, OsFiles, Space
 from rayqueue.server.backup.compression import pack_slice
 from rayqueue.server.backup.inspection import Verifier
-from rayqueue.server.replication.replica_manager import partition_directory
+from rayqueue.server.replication.log_directories import partition_directory
 from tests.server.backup.unit.support import StoredCluster
 from tests.server.storage.unit.harness import batch, batch_of, expected, open_log, read_all
 

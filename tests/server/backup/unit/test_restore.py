@@ -25,7 +25,7 @@ from rayqueue.common.util.clock import wall_ms
 from rayqueue.server.backup import restore
 from rayqueue.server.controller.backup import UpdateBackup, check_writable, describe_missing_replicas, update_backup
 from rayqueue.server.coordinator_runtime.shard import Elected, Loaded, Replay
-from rayqueue.server.replication.replica_manager import partition_directory
+from rayqueue.server.replication.log_directories import partition_directory
 from rayqueue.server.replication.unified_log import load_producers
 from rayqueue.server.storage.log import Log
 from rayqueue.server.storage.retention import find_expired

@@ -8,6 +8,7 @@ from typing import Any
 from rayqueue.client.consumer.commits import CommitSender
 from rayqueue.client.consumer.hand_over import PartitionReader
 from rayqueue.client.consumer.interactive import InteractiveSession
+from rayqueue.client.consumer.member_monitor import MemberMonitor
 from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.client.network.client import Channel, NetworkClient
 from rayqueue.client.network.metadata import ClusterMetadata
@@ -119,7 +120,8 @@ class GroupClient:
         config = ConsumerConfig.parse({"bootstrap.servers": "broker:1", **settings})
         self.scheduler = TaskScheduler(clock)
         self.metadata = ClusterMetadata(MessageNetwork(config, self.scheduler, send_request, connect, seed))
-        self.membership = GroupMembership(self.metadata, config, on_change, reader=reader, session=session)
+        self.membership = GroupMembership(self.metadata, config, on_change, session=session)
+        self.monitor = MemberMonitor(self.membership, self.scheduler, config, reader=reader)
         self.commits = CommitSender(self.metadata, self.membership)
 
     def run_due(self) -> None:

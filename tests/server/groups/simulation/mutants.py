@@ -6,6 +6,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from rayqueue.client.consumer.member_monitor import MemberMonitor
 from rayqueue.client.consumer.membership import GroupMembership
 from rayqueue.common.protocol.groups import GroupHeartbeatRequest
 from rayqueue.common.protocol.replica import GROUP_PRODUCER_BASE
@@ -95,11 +96,11 @@ def release_before_the_consumer(membership: GroupMembership) -> GroupHeartbeatRe
     return request
 
 
-async def commit_positions_before_leaving(membership: GroupMembership, reader: Any) -> None:
+async def commit_positions_before_leaving(monitor: MemberMonitor, reader: Any) -> None:
     """Leaves like a consumer that is closed, whose final commit includes the latest result."""
     reader._commit(reader.positions)
     await reader._client.commits.flush()
-    membership._leave_until_next_poll()
+    monitor._member.leave_until_next_poll()
 
 
 def ignore_generation(group: ClassicGroup, member_id: str, instance_id: str, _: int) -> None:
@@ -114,8 +115,8 @@ KAFKA_MUTANTS: Mutants = {
 
 # These bugs need members that stop polling.
 STUCK_MEMBER_MUTANTS: Mutants = {
-    "a stuck member commits its positions": (GroupMembership, "_give_way", commit_positions_before_leaving),
-    "a stuck member never gives way": (GroupMembership, "_unblock_group", lambda *_: None),
+    "a stuck member commits its positions": (MemberMonitor, "_give_way", commit_positions_before_leaving),
+    "a stuck member never gives way": (MemberMonitor, "_unblock_group", lambda *_: None),
 }
 
 MUTANTS: Mutants = {

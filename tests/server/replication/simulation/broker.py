@@ -30,8 +30,9 @@ from rayqueue.server.network.server import Server
 from rayqueue.server.replication.apis import ReplicaApis
 from rayqueue.server.replication.context import ReplicaContext, VerifyTransaction
 from rayqueue.server.replication.journal import Journal
+from rayqueue.server.replication.log_directories import partition_directory, stored_logs
 from rayqueue.server.replication.log_health import LogHealth
-from rayqueue.server.replication.replica_manager import ReplicaManager, partition_directory, stored_logs
+from rayqueue.server.replication.replica_manager import ReplicaManager
 from rayqueue.server.replication.scrubber import check_without_lock
 from rayqueue.server.replication.upload_apis import UploadApis
 from rayqueue.server.storage.journal_replay import JOURNALS_DIRECTORY
@@ -342,7 +343,7 @@ class ReplicaProcess:
         )
         manager.unclean_start = state.unclean
         broker.on_manager(self.loop, manager)
-        manager._cleaner.throttle = lambda size: self._maybe_preempt(0.1)
+        manager._cleaning._cleaner.throttle = lambda size: self._maybe_preempt(0.1)
         identity = Identity("replica", "", broker_id, self.incarnation)
         scheduler = net_scheduler.FairScheduler(self.loop.time, self.loop.time)
         self._server = simulated_server(identity, MEMBER_TOKEN, scheduler)

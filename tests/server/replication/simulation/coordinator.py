@@ -11,7 +11,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from rayqueue.actors.coordinator import ArrowSchemas
 from rayqueue.common.config.broker import BrokerConfig
 from rayqueue.common.config.settings import Scope, to_text
 from rayqueue.common.metadata.records import PartitionRecord, Record, SettingsRecord
@@ -22,6 +21,7 @@ from rayqueue.server.controller import controller
 from rayqueue.server.controller.brokers import SessionTimeouts
 from rayqueue.server.controller.controller import Controller
 from rayqueue.server.controller.topics import ControllerContext
+from rayqueue.server.quorum.arrow_schemas import ArrowSchemas
 from tests.server.replication.simulation.transport import TcpNetwork
 from tests.simulation.framework import Clock, Process, Trace
 

@@ -27,6 +27,7 @@ from rayqueue.server.replication.isr import FollowerState, IsrTracker
 from rayqueue.server.replication.journal import Journal, Member
 from rayqueue.server.replication.leader import Leader
 from rayqueue.server.replication.log_health import Damage, LogHealth
+from rayqueue.server.replication.log_removal import LogRemoval
 from rayqueue.server.replication.log_retention import Deletion, LogRetention
 from rayqueue.server.replication.log_validator import LogValidator
 from rayqueue.server.replication.partition import Partition
@@ -258,7 +259,7 @@ TWO_FAULT_MUTANTS: Mutants = {
     "lost records truncated": (LogHealth, "quarantine_tail", truncate_without_a_copy),
     "reassignment deletes the only copy": (Quarantines, "remove_replica", delete_all_after_reassignment),
     "reassigned log deleted during an outage": (ReplicaManager, "_remove_reassigned", delete_without_online_leader),
-    "kept quarantine not reported": (ReplicaManager, "kept_quarantines", lambda self: []),
+    "kept quarantine not reported": (LogRemoval, "kept_quarantines", lambda self: []),
 }
 
 

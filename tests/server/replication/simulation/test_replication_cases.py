@@ -382,7 +382,7 @@ def test_deleted_key_does_not_return_through_a_leader_that_has_not_compacted(sta
     """A replica resets its log for one leader, copies the old value from a second, and finishes with the first."""
     cluster = start(COMPACTED)
     compacted, uncompacted, away = cluster.roles
-    uncompacted.process.manager._cleaner.clean = lambda *args: False
+    uncompacted.process.manager._cleaning._cleaner.clean = lambda *args: False
     cluster.produce([(b"deleted", b"old")])
     for _ in range(20):
         cluster.produce([(b"key", b"%0500d" % cluster.random.getrandbits(1600))])
