@@ -25,7 +25,8 @@ from rayqueue.common.config.broker import DEFAULT_REPLICAS_MAX, default_data_dir
 from rayqueue.common.config.environment import BOOTSTRAP_VARIABLE
 from rayqueue.common.config.names import INTERNAL_TOPICS
 from rayqueue.common.config.settings import byte_size
-from rayqueue.common.health.status import ClusterStatus, PartitionStatus, ProcessStatus, TopicStatus
+from rayqueue.common.health.cluster_status import ClusterStatus
+from rayqueue.common.health.status import PartitionStatus, ProcessStatus, TopicStatus
 from rayqueue.common.metadata.placement_counts import topic_kind
 from rayqueue.common.protocol.controller import DrainReason, PartitionInfo
 from rayqueue.common.ray import lookup, named_actors, private, ray_session

@@ -42,7 +42,7 @@ from rayqueue.common.metadata import salvage
 from rayqueue.common.metadata.records import BrokerRecord
 from rayqueue.common.metadata.state import ClusterState, MetadataImage
 from rayqueue.common.metadata.voter import Voter
-from rayqueue.common.util.clock import iso_text, utc_text, wall_ms
+from rayqueue.common.util.clock import utc_text, wall_ms
 from rayqueue.common.util.commands import advised
 from rayqueue.common.util.files import OsFiles, replace_file, storage_errors
 from rayqueue.errors import CorruptRemoteObject, StorageError
@@ -201,9 +201,10 @@ class ClusterRestore:
             image.state.replay_all(records)
         if self._at_ms is not None:
             instant = claimed.entry.backups[0]
+            taken, wanted = (utc_text(time_ms, "milliseconds") for time_ms in (instant.taken_ms, self._at_ms))
             warnings.append(
-                f"This copy shows backup {instant.number} of {iso_text(instant.taken_ms)}, which is the newest instant "
-                f"up to {iso_text(self._at_ms)}. It lacks any later writes. "
+                f"This copy shows backup {instant.number} of {taken}, which is the newest instant "
+                f"up to {wanted}. It lacks any later writes. "
                 f"{advised('backup describe', chosen.uri)} lists all instants."
             )
             if unlimited := restore.without_expiry(image.state):

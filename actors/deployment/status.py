@@ -10,8 +10,8 @@ import msgspec
 from rayqueue.actors.deployment import ray_actors
 from rayqueue.actors.deployment.lifecycle import call_node_monitor, overview
 from rayqueue.actors.deployment.nodes import list_nodes
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.model import HealthModel
-from rayqueue.common.health.status import ClusterStatus
 from rayqueue.common.protocol.health import ClusterReport, Process, ProcessReport
 from rayqueue.common.ray import named_actors
 from rayqueue.common.ray.named_actors import ActorName

@@ -59,8 +59,9 @@ from rayqueue.client.network.scheduler import Operation
 from rayqueue.common.config.clients import AdminConfig
 from rayqueue.common.config.names import GROUPS_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.common.health.backup import BackupStatus
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.stages import SourceFile, StageDescription, StageStatus
-from rayqueue.common.health.status import LONG_TRANSACTION_S, ClusterStatus, GroupStatus, TransactionStatus
+from rayqueue.common.health.status import LONG_TRANSACTION_S, GroupStatus, TransactionStatus
 from rayqueue.common.protocol.controller import TopicInfo
 from rayqueue.common.protocol.ledger import RetryRows
 from rayqueue.common.schemas.schemas import ResolvedSchema

@@ -55,8 +55,8 @@ from rayqueue.client.network.asyncio_driver import AsyncioDriver
 from rayqueue.client.network.scheduler import Operation
 from rayqueue.common.config.clients import AdminConfig
 from rayqueue.common.health.backup import BackupStatus
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.stages import SourceFile, StageStatus
-from rayqueue.common.health.status import ClusterStatus
 from rayqueue.common.protocol.ledger import RetryRows
 from rayqueue.common.schemas.schemas import ResolvedSchema
 from rayqueue.common.security.acls import Acl

@@ -12,7 +12,7 @@ from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, DurationType, connection_options, json_option
 from rayqueue.common.config.settings import check_no_secret, size_text, storage_uri
 from rayqueue.common.format.tiered.retries import retrying
-from rayqueue.common.util.clock import iso_text
+from rayqueue.common.util.clock import utc_text
 from rayqueue.common.util.progress import progress_bar
 from rayqueue.errors import ConfigError
 
@@ -98,7 +98,8 @@ def describe(uri: str | None, as_json: bool, connection: ConnectionOptions) -> N
     else:
         output.write("The cluster is running or was lost, so a restore needs '--restore force' or '--restore copy'.\n")
     rows = [
-        (one.number, iso_text(one.taken_ms), size_text(one.size), notes.get(one.number, "")) for one in entry.instants
+        (one.number, utc_text(one.taken_ms, "milliseconds"), size_text(one.size), notes.get(one.number, ""))
+        for one in entry.instants
     ]
     output.table(("BACKUP", "TAKEN", "SIZE", "NOTE"), rows, right=("SIZE",))
 

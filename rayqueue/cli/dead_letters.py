@@ -11,7 +11,7 @@ from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, confirm, connection_options, json_option, yes_option
 from rayqueue.common.config.settings import size_text
 from rayqueue.common.health.stages import replay_advice
-from rayqueue.common.util.error_text import printable
+from rayqueue.common.text.control_characters import printable
 from rayqueue.common.util.progress import progress_bar
 from rayqueue.errors import StageNotFound
 
@@ -86,19 +86,19 @@ def _print_tracebacks(letters: list[DeadLetter]) -> None:
         if letter.traceback:
             output.write(f"\n{_source_text(letter)} at offset {letter.source_offset}:")
             for line in letter.traceback.split("\n"):
-                output.write(_printable(line, TRACEBACK_LINE_CHARACTERS))
+                output.write(printable(line, TRACEBACK_LINE_CHARACTERS))
 
 
 def _source_text(letter: DeadLetter) -> str:
     """Return the partition of a letter's record, or the file of its row."""
     suffix = "" if letter.source_partition is None else f"-{letter.source_partition}"
-    return _printable(f"{letter.source_topic}{suffix}", ERROR_CHARACTERS)
+    return printable(f"{letter.source_topic}{suffix}", ERROR_CHARACTERS)
 
 
 def _letter_row(letter: DeadLetter) -> tuple[Any, ...]:
     value = _preview(letter.value)
     if value is None and letter.key:
-        value = f"(deletes {_printable(letter.key.decode(errors='replace'), ERROR_CHARACTERS)})"
+        value = f"(deletes {printable(letter.key.decode(errors='replace'), ERROR_CHARACTERS)})"
     return (
         output.time_text(letter.timestamp),
         letter.source_topic and _source_text(letter),
@@ -106,21 +106,15 @@ def _letter_row(letter: DeadLetter) -> tuple[Any, ...]:
         letter.delivery_count,
         size_text(len(letter.value or b"")),
         "(omitted)" if letter.omitted else value,
-        _printable(letter.error or "", ERROR_CHARACTERS) or None,
+        printable(letter.error or "", ERROR_CHARACTERS) or None,
     )
 
 
 def _preview(value: bytes | None) -> str | None:
     try:
-        return None if value is None else _printable(value.decode(), PREVIEW_CHARACTERS)
+        return None if value is None else printable(value.decode(), PREVIEW_CHARACTERS)
     except UnicodeDecodeError:
         return "(bytes)"
-
-
-def _printable(text: str, limit: int) -> str:
-    """Shorten a text from a record, and escape the characters that could control the terminal."""
-    escaped = printable(text[: limit + 1])
-    return escaped if len(escaped) <= limit else escaped[: limit - 3] + "..."
 
 
 @click.command()
@@ -191,7 +185,7 @@ def resend(name: str, count: int | None, yes: bool, as_json: bool, connection: C
         return
     output.write(f"Resent {output.count_text(result.resent, 'dead letter')}.")
     for reason, skipped in result.skipped.items():
-        output.info(f"Warning: Skipped {output.count_text(skipped, 'dead letter')}. {_printable(reason, 400)}")
+        output.info(f"Warning: Skipped {output.count_text(skipped, 'dead letter')}. {printable(reason, 400)}")
 
 
 def _stage_with_letters(admin: AdminClient, name: str) -> StageStatus | None:

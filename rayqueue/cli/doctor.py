@@ -25,9 +25,10 @@ from rayqueue.cli.options import ConnectionOptions, connection_options, json_opt
 from rayqueue.cli.output import count_text
 from rayqueue.common.config.broker import default_data_dir
 from rayqueue.common.config.settings import size_text
+from rayqueue.common.text.control_characters import printable
 from rayqueue.common.util.commands import advised
 from rayqueue.common.util.dependencies import RAY
-from rayqueue.common.util.error_text import first_line, printable
+from rayqueue.common.util.error_text import first_line
 from rayqueue.common.util.file_locks import is_locked
 from rayqueue.common.util.text_files import decode_text
 from rayqueue.errors import (
@@ -44,7 +45,7 @@ from rayqueue.server.storage.data_files import check_data_dir
 if TYPE_CHECKING:
     from rayqueue.actors.deployment.nodes import NodeReport
     from rayqueue.admin import AdminClient
-    from rayqueue.common.health.status import ClusterStatus
+    from rayqueue.common.health.cluster_status import ClusterStatus
 
 OK = "ok"
 WARN = "warn"

@@ -21,7 +21,7 @@ from rayqueue.cli.options import (
     unique,
     yes_option,
 )
-from rayqueue.common.util.error_text import printable
+from rayqueue.common.text.control_characters import printable
 from rayqueue.errors import GroupNotFound
 
 if TYPE_CHECKING:

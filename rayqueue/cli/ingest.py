@@ -22,9 +22,9 @@ from rayqueue.cli.options import (
     yes_option,
 )
 from rayqueue.common.config.settings import size_text
+from rayqueue.common.text.control_characters import printable
 from rayqueue.common.util.commands import advised
 from rayqueue.common.util.dependencies import RAY
-from rayqueue.common.util.error_text import printable
 from rayqueue.common.util.text_files import decode_text
 
 if TYPE_CHECKING:

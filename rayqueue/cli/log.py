@@ -8,7 +8,6 @@ import os
 import re
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -19,6 +18,7 @@ from rayqueue.cli import output
 from rayqueue.cli.options import confirm, json_option, parsed_by, yes_option
 from rayqueue.cli.record_options import parse_format
 from rayqueue.common.config.settings import size_text
+from rayqueue.common.util.clock import utc_text
 from rayqueue.common.util.file_locks import FileLock
 from rayqueue.common.util.files import OsFiles, storage_errors
 from rayqueue.common.util.progress import progress_bar
@@ -207,8 +207,8 @@ def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
         "producer_id": header.producer_id,
         "producer_epoch": header.producer_epoch,
         "base_sequence": header.base_sequence,
-        "min_timestamp": _utc(header.min_timestamp),
-        "max_timestamp": _utc(header.max_timestamp),
+        "min_timestamp": utc_text(header.min_timestamp, "milliseconds"),
+        "max_timestamp": utc_text(header.max_timestamp, "milliseconds"),
         "attributes": header.attributes,
         "transactional": bool(header.attributes & TRANSACTIONAL),
         "marker": marker if as_json else marker or "none",
@@ -220,14 +220,6 @@ def _format_batch(batch: DumpedBatch, as_json: bool) -> bytes:
     if as_json:
         return msgspec.json.encode({"path": batch.path, **fields}) + b"\n"
     return " ".join(f"{name}={value}" for name, value in fields.items()).encode() + b"\n"
-
-
-def _utc(timestamp_ms: int) -> str:
-    try:
-        moment = datetime.fromtimestamp(timestamp_ms / 1000, UTC)
-    except ValueError, OverflowError, OSError:
-        return str(timestamp_ms)  # A corrupt header can contain any number.
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
 
 
 def _batch_records(batch: DumpedBatch) -> Iterator[Record]:

@@ -26,7 +26,7 @@ from rayqueue.errors import BrokerNotAvailable
 
 if TYPE_CHECKING:
     from rayqueue.admin import AdminClient
-    from rayqueue.common.health.status import ClusterStatus
+    from rayqueue.common.health.cluster_status import ClusterStatus
 
 
 PROBE_TIMEOUT_S = 1.0

@@ -10,14 +10,14 @@ import os
 import sys
 from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager
-from datetime import UTC, datetime
 from typing import IO, Any
 
 import click
 
-from rayqueue.common.text.control_characters import escape_controls
+from rayqueue.common.text.columns import aligned
+from rayqueue.common.text.control_characters import escape_controls, printable
+from rayqueue.common.util.clock import utc_text
 from rayqueue.common.util.commands import for_cluster, words_and_commands
-from rayqueue.common.util.error_text import printable
 
 _CLUSTER_KEY = "rayqueue.cluster"
 _RESULT_COLORS = {"ok": "green", "warn": "yellow", "fail": "red"}
@@ -147,11 +147,8 @@ def table(columns: Sequence[str], rows: Iterable[Sequence[Any]], right: Containe
         rows: The cells. `None` is printed as "-".
         right: The headings of the columns to align right.
     """
-    lines = [list(columns), *(["-" if cell is None else printable(str(cell)) for cell in row] for row in rows)]
-    widths = [max(map(len, cells)) for cells in zip(*lines, strict=True)]
-    for line in lines:
-        cells = zip(columns, line, widths, strict=True)
-        write("  ".join(text.rjust(n) if name in right else text.ljust(n) for name, text, n in cells).rstrip())
+    for line in aligned(columns, rows, right):
+        write(line)
 
 
 def seconds_text(seconds: float | None) -> str | None:
@@ -159,12 +156,9 @@ def seconds_text(seconds: float | None) -> str | None:
     return None if seconds is None else f"{seconds:,.1f}s"
 
 
-def time_text(timestamp_ms: int) -> str | None:
-    """Format milliseconds since the epoch as a time in UTC. Return None for 0, and the number for an invalid time."""
-    try:
-        return datetime.fromtimestamp(timestamp_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ") if timestamp_ms else None
-    except ValueError, OverflowError, OSError:
-        return str(timestamp_ms)
+def time_text(timestamp_ms: int | None) -> str | None:
+    """Format a time for a table. Return None for 0 and None, which stand for an unknown time."""
+    return utc_text(timestamp_ms) if timestamp_ms else None
 
 
 def count_text(count: int | None, noun: str) -> str:

@@ -12,7 +12,6 @@ import click
 from rayqueue.cli import output
 from rayqueue.cli.options import ConnectionOptions, connection_options, json_option
 from rayqueue.common.config.settings import size_text
-from rayqueue.common.util.clock import utc_text
 from rayqueue.errors import ConfigError, RayQueueError, UnknownTopicOrPartition
 
 if TYPE_CHECKING:
@@ -49,7 +48,7 @@ def list_stored(uri: str | None, as_json: bool, connection: ConnectionOptions) -
             continue
         owner = "shut down" if topic.has_shut_down else "may be running"
         size = size_text(topic.size)
-        uploaded = _time_text(topic.uploaded_ms)
+        uploaded = output.time_text(topic.uploaded_ms)
         rows.append((topic.name, topic.partitions, size, uploaded, owner, topic.uri))
     output.table(("TOPIC", "PARTITIONS", "SIZE", "LAST UPLOAD", "OWNER", "URI"), rows, right=("PARTITIONS", "SIZE"))
     for topic in topics:
@@ -147,7 +146,7 @@ def _topics_to_restore(admin: AdminClient, uri: str | None, read_only: bool, for
     if running and not (force or read_only):
         names = ", ".join(topic.name for topic in running)
         uploaded_ms = max((topic.uploaded_ms for topic in running if topic.uploaded_ms is not None), default=None)
-        uploads = "" if uploaded_ms is None else f" Its last upload was at {_time_text(uploaded_ms)}."
+        uploads = "" if uploaded_ms is None else f" Its last upload was at {output.time_text(uploaded_ms)}."
         raise ConfigError(
             f"The cluster that owns these topics has not shut down cleanly, so it may still be running: {names}."
             f"{uploads} Nothing was restored. To move the topics, shut that cluster down first. To "
@@ -185,14 +184,10 @@ def _print_restore(restored: TopicRestore) -> None:
     if not restored.is_exact:
         output.write("Its owner had not shut down cleanly, so its last records can be missing.")
     output.write("")
-    rows = [(p.partition, p.start_offset, p.end_offset, _time_text(p.uploaded_ms)) for p in restored.partitions]
+    rows = [(p.partition, p.start_offset, p.end_offset, output.time_text(p.uploaded_ms)) for p in restored.partitions]
     output.table(("PARTITION", "START", "END", "LAST UPLOAD"), rows, right=("START", "END"))
     if restored.subjects:
         output.write(f"\nRestored the schemas of {', '.join(restored.subjects)}.")
-
-
-def _time_text(time_ms: int | None) -> str | None:
-    return None if time_ms is None else utc_text(time_ms)
 
 
 @click.command("rebuild-manifests")

@@ -24,9 +24,9 @@ from rayqueue.cli.options import (
     yes_option,
 )
 from rayqueue.common.protocol.offset_ranges import OffsetRanges, count_offsets
+from rayqueue.common.text.control_characters import printable
 from rayqueue.common.util.commands import advised
 from rayqueue.common.util.dependencies import RAY
-from rayqueue.common.util.error_text import printable
 from rayqueue.errors import BrokerNotAvailable, ClusterNotRunning, RequestTimeout, StageNotFound
 
 if TYPE_CHECKING:

@@ -31,6 +31,7 @@ _PACKAGES = {
 }
 # These names are not where the rest of their stored module is.
 _NAMES = {
+    ("rayqueue.health.status", "ClusterStatus"): "rayqueue.common.health.cluster_status",
     ("rayqueue.data.datasink", "write_topic"): "rayqueue.pipelines.datasets.api",
     ("rayqueue.data.datasource", "read_topic"): "rayqueue.pipelines.datasets.api",
 }

@@ -9,6 +9,6 @@ protocol/   what is sent: the native RPCs and Kafka's messages
 ray/        connecting to Ray, finding actors, and all uses of Ray's private API
 schemas/    the parsers and the compatibility rules of the schema registry
 security/   users, SASL and ACLs
-text/       making the text of errors and logs safe to show
+text/       making the text of errors, logs and tables safe to show
 util/       small helpers without a subject of their own
 """

@@ -10,8 +10,9 @@ from rayqueue.client.admin import descriptions
 from rayqueue.client.admin.descriptions import INTERNAL_PREFIX, BrokerDescription, GroupDescription, add_known
 from rayqueue.client.admin.queues import QueueDescription
 from rayqueue.client.admin.transactions import TransactionDescription
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.stages import StageStatus
-from rayqueue.common.health.status import ClusterStatus, TopicStatus
+from rayqueue.common.health.status import TopicStatus
 from rayqueue.common.protocol.controller import TopicInfo
 from rayqueue.common.protocol.health import Process
 from rayqueue.common.protocol.metrics import ProcessMetrics

@@ -29,10 +29,11 @@ from rayqueue.client.admin.descriptions import (
 from rayqueue.client.admin.group_findings import add_groups
 from rayqueue.client.admin.transactions import TransactionDescription
 from rayqueue.common.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.model import HealthModel
 from rayqueue.common.health.queues import current_problems, problem_finding
 from rayqueue.common.health.stages import StageStatus
-from rayqueue.common.health.status import ClusterStatus, TopicStatus
+from rayqueue.common.health.status import TopicStatus
 from rayqueue.common.metadata.records import ProducerIdsRecord, Record
 from rayqueue.common.metadata.responses import describe_cluster
 from rayqueue.common.metadata.state import ClusterState

@@ -19,8 +19,9 @@ from rayqueue.client.admin.descriptions import GroupMember
 from rayqueue.client.admin.queues import QueueDescription
 from rayqueue.client.admin.transactions import HANGING, TransactionDescription
 from rayqueue.common.config.names import dead_letter_queue_name
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.stages import StageStatus
-from rayqueue.common.health.status import ClusterStatus, Finding
+from rayqueue.common.health.status import Finding
 from rayqueue.common.protocol.metrics import ProcessMetrics
 from rayqueue.common.security.acls import Operation, ResourceType
 from rayqueue.console.history import Columns

@@ -23,7 +23,8 @@ from ray.cluster_utils import Cluster as RayCluster
 from ray.core.generated.autoscaler_pb2 import DrainNodeReason
 
 import rayqueue
-from rayqueue.common.health.status import ClusterStatus, ProcessStatus
+from rayqueue.common.health.cluster_status import ClusterStatus
+from rayqueue.common.health.status import ProcessStatus
 from rayqueue.errors import RayQueueError
 from tests.chaos.processes import descendants, is_running, send_signal
 from tests.chaos.waiting import wait_for

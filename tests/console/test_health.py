@@ -14,7 +14,7 @@ from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, C
 import rayqueue
 from rayqueue import aio
 from rayqueue.admin import with_group_findings
-from rayqueue.common.health.status import ClusterStatus
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.errors import InvalidReplicationFactor, StorageError, UnknownTopicOrPartition
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.console.monitored import Monitored

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import rayqueue
-from rayqueue.common.health.status import ClusterStatus, ProcessStatus
+from rayqueue.common.health.cluster_status import ClusterStatus
+from rayqueue.common.health.status import ProcessStatus
 from rayqueue.errors import ClusterNotRunning
 from tests.multihost.hosts import DISK, TIMEOUT_S, Host, Network
 

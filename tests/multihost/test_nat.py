@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 import rayqueue
-from rayqueue.common.health.status import ClusterStatus
+from rayqueue.common.health.cluster_status import ClusterStatus
 from tests.multihost.hosts import Host, HostError, Network
 from tests.multihost.ray_cluster import RayCluster, broker_id
 

@@ -11,8 +11,8 @@ from rayqueue.client.admin.core import AdminCore, check_results
 from rayqueue.client.admin.descriptions import ClusterDescription, PartitionReassignment
 from rayqueue.client.admin.group_findings import add_group_findings
 from rayqueue.client.arguments import PartitionLike, PartitionMap, limited_list, partition_key, topic_partitions
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.model import HealthModel
-from rayqueue.common.health.status import ClusterStatus
 from rayqueue.common.network.addresses import format_urls
 from rayqueue.common.protocol.api import MAX_CHANGED_PARTITIONS, Empty
 from rayqueue.common.protocol.controller import (

@@ -31,7 +31,7 @@ from rayqueue.common.protocol.share import FailingRecords, SharePartitionSummary
 from rayqueue.common.protocol.stage_progress import finished_ranges
 from rayqueue.common.protocol.stages import DescribedStage
 from rayqueue.common.security.quotas import QuotaEntity, QuotaType
-from rayqueue.common.util.error_text import printable
+from rayqueue.common.text.control_characters import printable
 from rayqueue.types import TopicPartition
 
 INTERNAL_PREFIX = "__"

@@ -18,14 +18,15 @@ from rayqueue.client.admin.stages import count_missed, has_stage, stage_from_gro
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.common.config.group import DEAD_LETTER_SETTING, DEFAULT_DELIVERY_LIMIT, DELIVERY_LIMIT_SETTING
 from rayqueue.common.config.names import GROUPS_TOPIC, RESEND_GROUP_PREFIX, SHARE_STATE_TOPIC, dead_letter_queue_name
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.stages import AWAITS_TURN, INACTIVE_STATES, StageStatus, command_argument
-from rayqueue.common.health.status import MAX_LISTED, ClusterStatus, Finding
+from rayqueue.common.health.status import MAX_LISTED, Finding
 from rayqueue.common.protocol.backlog import RoomWait
 from rayqueue.common.protocol.groups import SHARE_GROUP, STREAM_MARK, DescribeGroupResponse, pipeline_mark
 from rayqueue.common.protocol.stage_progress import StageProgress
+from rayqueue.common.text.control_characters import printable
 from rayqueue.common.util.clock import wall_ms
 from rayqueue.common.util.commands import advised
-from rayqueue.common.util.error_text import printable
 from rayqueue.errors import AuthorizationError, GroupNotFound, RayQueueError
 
 # Most problems of a stage have the name of its state. These are the others.

@@ -16,6 +16,7 @@ from operator import attrgetter
 from rayqueue.common.config.names import INTERNAL_TOPICS
 from rayqueue.common.config.settings import Scope
 from rayqueue.common.health.backup import describe_backup
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.disks import compression_findings, slow_disk_findings, space_findings
 from rayqueue.common.health.queues import queue_findings, queue_statuses
 from rayqueue.common.health.readiness import lagging_brokers, process_obstacles
@@ -23,7 +24,6 @@ from rayqueue.common.health.restarts import memory_findings, recent_restarts
 from rayqueue.common.health.spread import stacked_partitions
 from rayqueue.common.health.status import (
     MAX_LISTED,
-    ClusterStatus,
     Finding,
     PartitionStatus,
     ProcessStatus,

@@ -1,1 +1,1 @@
-"""Makes the text of errors and logs safe to show. `rayqueue.errors` uses it, so it imports nothing else of rayqueue."""
+"""Makes text safe and fit to show. `rayqueue.errors` uses this package, so it imports nothing else of rayqueue."""

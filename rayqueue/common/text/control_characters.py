@@ -20,3 +20,12 @@ def escape_controls_in_json(text: str) -> str:
     r"""Returns JSON with the same value and no control characters. JSON itself requires escapes only below U+0020."""
     # In valid JSON, a carriage return can only be white space between tokens.
     return _CONTROL.sub(lambda match: f"\\u{ord(match[0]):04x}", text.replace("\r", " "))
+
+
+def printable(text: str, limit: int | None = None) -> str:
+    """Escapes the line breaks and the control characters in a text from another client, and shortens it to a limit."""
+    if limit is not None:
+        text = text[: limit + 1]
+    if not text.isprintable():
+        text = "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)
+    return text if limit is None or len(text) <= limit else text[: limit - 3] + "..."

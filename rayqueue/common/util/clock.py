@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import time
+from datetime import datetime, timedelta
 from functools import partial
 
+_EPOCH = datetime(1970, 1, 1)
 _BOOT_CLOCK: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 # Returns the same value as `time.monotonic`. A user's test can freeze that function with freezegun, which would keep
@@ -22,11 +24,12 @@ def wall_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def utc_text(time_ms: int) -> str:
-    """Formats a time in milliseconds since the epoch, as in `2026-03-02 09:14:07 UTC`."""
-    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(time_ms / 1000))
+def utc_text(time_ms: int, timespec: str = "seconds") -> str:
+    """Formats milliseconds since the epoch, as in `2026-03-02T09:14:07Z`. A number that is no time stays a number.
 
-
-def iso_text(time_ms: int) -> str:
-    """Formats such a time exactly, as in `2026-03-02T09:14:07.250Z`, so that a user can pass it back."""
-    return time.strftime(f"%Y-%m-%dT%H:%M:%S.{time_ms % 1000:03d}Z", time.gmtime(time_ms // 1000))
+    With `timespec="milliseconds"` the text is exact, so that a user can pass it back.
+    """
+    try:
+        return (_EPOCH + timedelta(milliseconds=time_ms)).isoformat(timespec=timespec) + "Z"
+    except OverflowError:
+        return str(time_ms)

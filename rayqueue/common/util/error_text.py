@@ -5,9 +5,9 @@ from __future__ import annotations
 import difflib
 import traceback
 from collections.abc import Iterable, Iterator
-from datetime import UTC, datetime
 
 from rayqueue.common.text.excerpts import TRACEBACK_END_CHARACTERS, excerpt
+from rayqueue.common.util.clock import utc_text, wall_ms
 
 # `difflib` indexes every character of a name. The name of a topic has at most 249.
 _MAX_COMPARED_CHARACTERS = 256
@@ -47,11 +47,6 @@ def summary(error: BaseException) -> str:
     return excerpt(text.partition("\n")[0])[:500].encode(errors="replace").decode().rstrip(".")
 
 
-def current_time() -> str:
-    """Returns the time for the text of an error. It is in UTC, because the reader can be on another machine."""
-    return datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-
-
 def with_traceback(error: BaseException) -> str:
     """Returns an error that has just been caught as Python prints it, after a line with the time.
 
@@ -60,16 +55,9 @@ def with_traceback(error: BaseException) -> str:
     text = excerpt("".join(_describe(error).format()), TRACEBACK_END_CHARACTERS)
     text = text.rstrip().encode(errors="backslashreplace").decode()
     # A state machine creates errors without raising them, and its output must not depend on the clock.
-    return text if error.__traceback__ is None else f"Raised at {current_time()}\n{text}"
+    return text if error.__traceback__ is None else f"Raised at {utc_text(wall_ms())}\n{text}"
 
 
 def closest_name(name: str, names: Iterable[str], cutoff: float = 0.6) -> str | None:
     """Returns the name that an error can suggest for an unknown one, or None if no similarity reaches `cutoff`."""
     return next(iter(difflib.get_close_matches(name[:_MAX_COMPARED_CHARACTERS], names, n=1, cutoff=cutoff)), None)
-
-
-def printable(text: str) -> str:
-    """Escapes the line breaks in a text from another client, and the characters that could control a terminal."""
-    if text.isprintable():
-        return text
-    return "".join(character if character.isprintable() else ascii(character)[1:-1] for character in text)

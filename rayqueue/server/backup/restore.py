@@ -53,7 +53,7 @@ from rayqueue.common.metadata.records import (
 from rayqueue.common.metadata.state import MIN_INSYNC_REPLICAS, ClusterState, MetadataImage
 from rayqueue.common.protocol.features import THIS_RELEASE
 from rayqueue.common.text.passwords import without_secrets
-from rayqueue.common.util.clock import iso_text, utc_text
+from rayqueue.common.util.clock import utc_text
 from rayqueue.common.util.files import storage_errors
 from rayqueue.errors import ConfigError, CorruptRemoteObject, RemoteLogFenced
 from rayqueue.server.controller.placement import ReplicaPlacer
@@ -155,10 +155,10 @@ def _entry_for(store: BackupStore, mode: RestoreMode | None, at_ms: int | None) 
     for backup in entry.instants:
         if backup.taken_ms <= at_ms:
             return replace(entry, backups=(backup,), has_shut_down=False)
-    times = ", ".join(iso_text(backup.taken_ms) for backup in reversed(entry.instants))
+    times = ", ".join(utc_text(backup.taken_ms, "milliseconds") for backup in reversed(entry.instants))
     raise ConfigError(
-        f"The backup in {store.uri} has no instant up to {iso_text(at_ms)}. Pass one of its instants as restore_at: "
-        f"{times}. The setting backup.retention.ms determines how long they stay."
+        f"The backup in {store.uri} has no instant up to {utc_text(at_ms, 'milliseconds')}. "
+        f"Pass one of its instants as restore_at: {times}. The setting backup.retention.ms determines how long they stay."
     )
 
 

@@ -12,7 +12,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 
-from rayqueue.server.network.rejections import printable
+from rayqueue.common.text.control_characters import printable
 
 log = logging.getLogger("rayqueue.audit")
 

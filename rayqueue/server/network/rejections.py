@@ -9,6 +9,7 @@ from collections.abc import Callable
 from rayqueue import errors
 from rayqueue.common.config.names import MAX_NAME_LENGTH, is_topic_name
 from rayqueue.common.protocol.health import Rejection
+from rayqueue.common.text.control_characters import printable
 from rayqueue.common.util.clock import wall_ms
 from rayqueue.common.util.commands import ADVISED_COMMAND
 
@@ -108,10 +109,3 @@ def _make_room(topics: dict[str, Rejection], now_ms: int) -> bool:
     if len(topics) == MAX_TOPICS_PER_ERROR and now_ms - (oldest := next(iter(topics.values()))).time_ms >= IDLE_MS:
         del topics[oldest.topic]
     return len(topics) < MAX_TOPICS_PER_ERROR
-
-
-def printable(text: str, limit: int) -> str:
-    """Shortens a text that a client can influence, and replaces the characters that would control a terminal."""
-    if len(text) > limit:
-        text = text[: limit - 3] + "..."
-    return text if text.isprintable() else "".join(one if one.isprintable() else "?" for one in text)

@@ -11,17 +11,10 @@ import pytest
 from rayqueue import admin
 from rayqueue.client.admin.descriptions import GroupSummary
 from rayqueue.common.config.names import GROUPS_TOPIC
+from rayqueue.common.health.cluster_status import ClusterStatus
 from rayqueue.common.health.model import partition_findings, process_findings
 from rayqueue.common.health.stages import StageStatus
-from rayqueue.common.health.status import (
-    ClusterStatus,
-    Finding,
-    GroupStatus,
-    PartitionStatus,
-    ProcessStatus,
-    QueueStatus,
-    TopicStatus,
-)
+from rayqueue.common.health.status import Finding, GroupStatus, PartitionStatus, ProcessStatus, QueueStatus, TopicStatus
 from rayqueue.errors import RequestTimeout
 
 

@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 
-from rayqueue.common.health.status import ClusterStatus
+from rayqueue.common.health.cluster_status import ClusterStatus
 from tests.chaos.month.audit import Audit
 from tests.chaos.month.checker import Letter, Outcome, Sample, check_backup, check_growth, check_outcome, measure_growth
 from tests.chaos.month.events import EVENTS, NODE_EVENTS, Day, Night, Occurrence, draw_calendar

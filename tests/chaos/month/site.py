@@ -19,7 +19,7 @@ from pathlib import Path
 import psutil
 
 import rayqueue
-from rayqueue.common.health.status import ClusterStatus
+from rayqueue.common.health.cluster_status import ClusterStatus
 from tests.chaos.month import short_hours
 from tests.chaos.month.backup_space import measure_backup
 from tests.chaos.month.checker import Sample

@@ -23,7 +23,8 @@ from rayqueue.cli.main import cli
 from rayqueue.client.consumer.fetch_collector import FetchCollector
 from rayqueue.client.producer.sender import Sender
 from rayqueue.common.config.clients import AdminConfig
-from rayqueue.common.health.status import ClusterStatus, Finding
+from rayqueue.common.health.cluster_status import ClusterStatus
+from rayqueue.common.health.status import Finding
 from rayqueue.common.util.commands import ADVISED_COMMAND, FOUND_BY_NAME, WITHOUT_CLUSTER, advised, for_cluster
 from rayqueue.errors import ConfigError, RayQueueError, RecordTooLarge, SchemaMismatch, UnknownTopicOrPartition
 from tests.support import cli_support

@@ -17,7 +17,7 @@ from rayqueue.cli.offsets import parse_datetime
 from rayqueue.common.config.names import GROUPS_TOPIC, SHARE_STATE_TOPIC, TRANSACTION_STATE_TOPIC
 from rayqueue.common.format.backup import BackupStore
 from rayqueue.common.protocol.stages import Deployment, UpdateStageRequest
-from rayqueue.common.util.clock import iso_text
+from rayqueue.common.util.clock import utc_text
 from rayqueue.server.backup.restore import choose_backup, previous_entry
 from rayqueue.testing import InProcessCluster, wait_until
 from tests.server.backup.acceptance.sites import admin_of, back_up, read, write
@@ -104,7 +104,9 @@ def test_requested_backup_outlasts_a_restart_and_a_copy_names_it(
     assert re.search(rf"^{number} .*requested", Cli("")("backup", "describe", site.store).stdout, re.MULTILINE)
     with site.cluster(restore="copy", restore_at=before) as copy:
         assert read(copy) == [b"a"]
-    taken = next(iso_text(backup.taken_ms) for backup in store.newest().instants if backup.number == number)
+    taken = next(
+        utc_text(backup.taken_ms, "milliseconds") for backup in store.newest().instants if backup.number == number
+    )
     assert any(taken in record.message for record in caplog.records if record.levelname == "WARNING")
 
 

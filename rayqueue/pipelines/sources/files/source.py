@@ -26,8 +26,8 @@ from rayqueue.common.protocol.ledger import (
     shard_of,
     unescape_path,
 )
+from rayqueue.common.text.control_characters import printable
 from rayqueue.common.util.commands import advised
-from rayqueue.common.util.error_text import printable
 from rayqueue.errors import SchemaMismatch
 from rayqueue.pipelines.sources.files.claims import MoveOptions, Search
 from rayqueue.pipelines.sources.files.documents import (

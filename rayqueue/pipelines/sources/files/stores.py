@@ -19,7 +19,7 @@ import msgspec
 from rayqueue.common.format.tiered.retries import reason_of
 from rayqueue.common.format.tiered.store import open_cloud_store
 from rayqueue.common.protocol.ledger import UNKNOWN_VERSION
-from rayqueue.common.util.error_text import printable
+from rayqueue.common.text.control_characters import printable
 from rayqueue.pipelines.sources.files.birth_times import birth_time_ns
 
 # A file that can grow is read after it has had the same version for this time.

@@ -18,9 +18,9 @@ import pyarrow as pa
 
 from rayqueue.common.format.schema.schemas import DEFAULT_SCHEMA, HEADERS_TYPE, timestamp_array
 from rayqueue.common.protocol.ledger import KafkaEntry
+from rayqueue.common.text.control_characters import printable
 from rayqueue.common.util.clock import wall_ms
 from rayqueue.common.util.dependencies import KAFKA
-from rayqueue.common.util.error_text import printable
 from rayqueue.errors import ConfigError
 from rayqueue.pipelines.sources.kafka.state import OffsetRange, TopicState
 

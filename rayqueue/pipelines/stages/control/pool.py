@@ -19,7 +19,8 @@ from rayqueue.common.config.clients import ConsumerConfig
 from rayqueue.common.health.stages import AWAITS_TURN, StageState
 from rayqueue.common.ray import environments, private
 from rayqueue.common.util.backoff import doubled
-from rayqueue.common.util.error_text import current_time, last_line, with_traceback
+from rayqueue.common.util.clock import utc_text, wall_ms
+from rayqueue.common.util.error_text import last_line, with_traceback
 from rayqueue.errors import BrokerNotAvailable, ConfigError
 from rayqueue.pipelines.stages.control import resources
 from rayqueue.pipelines.stages.control.activity import ActivityWindow
@@ -532,7 +533,7 @@ class WorkerPool:
         self.error = worker.kill_reason or f"A worker has died{when}: {error}"
         self.restarts += 1
         log.warning("The stage %r replaces worker %d. %s", self._spec.label, worker.slot, self.error)
-        self.error = f"At {current_time()}: {self.error}"
+        self.error = f"At {utc_text(wall_ms())}: {self.error}"
         self._crashes.worker_died(time.monotonic(), worker.slot)
         cause = worker.kill_reason or f"Its workers keep dying{when}. Check their memory and Ray's logs."
         self._recent_deaths = [*self._recent_deaths[-1:], cause]
