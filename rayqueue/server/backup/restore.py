@@ -158,7 +158,8 @@ def _entry_for(store: BackupStore, mode: RestoreMode | None, at_ms: int | None) 
     times = ", ".join(utc_text(backup.taken_ms, "milliseconds") for backup in reversed(entry.instants))
     raise ConfigError(
         f"The backup in {store.uri} has no instant up to {utc_text(at_ms, 'milliseconds')}. "
-        f"Pass one of its instants as restore_at: {times}. The setting backup.retention.ms determines how long they stay."
+        f"Pass one of its instants as restore_at: {times}. "
+        "The setting backup.retention.ms determines how long they stay."
     )
 
 
