@@ -15,6 +15,10 @@ with rayqueue.Consumer("clicks", stop_at="latest") as consumer:
 The public names are imported on first use, so `import rayqueue` imports neither Ray nor pyarrow.
 """
 
+# Decision: This file has its own table of lazy names, instead of using `lazy_loader`.
+# Reason: It must be importable with the standard library alone, so that it can name the package that a node or a light
+#   client lacks.
+
 from __future__ import annotations
 
 import datetime

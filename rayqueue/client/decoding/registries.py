@@ -4,6 +4,10 @@ The coroutines run on a client's scheduler. HTTP requests and compilation run on
 client's I/O thread nor an event loop.
 """
 
+# Decision: The requests use `urllib`, and not `requests`.
+# Reason: `requests` trusts the certificates of `certifi` instead of those of the system, so it would reject a registry
+#   whose company has installed its own authority there.
+
 from __future__ import annotations
 
 import base64

@@ -44,6 +44,7 @@ from rayqueue.client.queue.optional_ray import (
 )
 from rayqueue.client.stored_paths import StoredUnpickler
 from rayqueue.common.protocol.dead_letters import error_text
+from rayqueue.common.ray.private_pickling import BUILTIN_TYPE, MAKE_CLASS, MAKE_ENUM, SET_CLASS_STATE, ClassesByValue
 from rayqueue.errors import MissingDependency, RecordTooLarge, SerializationError
 
 _CLOUDPICKLE_COPIES = ("ray.cloudpickle", "cloudpickle")
@@ -52,6 +53,7 @@ _MAIN_MODULES = ("__main__", "__mp_main__")
 # A copy of an array with one of the first types still has all buffers of the original.
 _TYPES_WITHOUT_VIEWS = {pa.string_view().id: pa.large_string(), pa.binary_view().id: pa.large_binary()}
 
+_classes = ClassesByValue(cloudpickle)
 # The classes that this process has built from items. Reading an item changes no other class.
 _received_classes: weakref.WeakSet[type] = weakref.WeakSet()
 
@@ -98,8 +100,7 @@ class _Pickler(Pickler):  # type: ignore[misc]
         if cloudpickle is None:  # Only cloudpickle has this method. `NotImplemented` selects the usual pickling.
             return NotImplemented
         reduced = super().reducer_override(item)
-        if reduced is not NotImplemented and reduced[0] is cloudpickle._make_skeleton_class:
-            namespace = reduced[1][3]
+        if (namespace := _classes.namespace_in(reduced)) is not None:
             namespace["__qualname__"] = item.__qualname__  # cloudpickle stores `Job.Options` as `Options`.
         return reduced
 
@@ -148,7 +149,7 @@ class _Unpickler(StoredUnpickler):
             return super().find_class(module, name)
         if cloudpickle is None:
             raise ModuleNotFoundError("No module named 'cloudpickle'", name="cloudpickle")
-        if name == "_builtin_type":
+        if name == BUILTIN_TYPE:
             return _builtin_type
         if name in _CLASS_STEPS:
             return _CLASS_STEPS[name]
@@ -160,19 +161,19 @@ def _builtin_type(name: str) -> Any:
 
 
 def _make_class(metaclass: type, name: str, bases: Any, namespace: dict[str, Any], class_id: str, extra: Any) -> type:
-    create = partial(cloudpickle._make_skeleton_class, metaclass, name, bases, namespace, None, extra)
+    create = partial(_classes.create_class, metaclass, name, bases, namespace, extra)
     # An item that plain cloudpickle has written has no qualified name.
     return _resolve_class(namespace.get("__module__"), namespace.get("__qualname__", name), class_id, create)
 
 
 def _make_enum(bases: Any, name: str, qualname: str, members: Any, module: str, class_id: str, extra: Any) -> type:
-    create = partial(cloudpickle._make_skeleton_enum, bases, name, qualname, members, module, None, extra)
+    create = partial(_classes.create_enum, bases, name, qualname, members, module, extra)
     return _resolve_class(module, qualname, class_id, create)
 
 
 def _resolve_class(module: str | None, qualname: str, class_id: str, create: Callable[[], type]) -> type:
     """Returns the main script's class of that name, or else the class with cloudpickle's id, or else a new one."""
-    known: type | None = cloudpickle._DYNAMIC_CLASS_TRACKER_BY_ID.get(class_id)
+    known = _classes.find(class_id)
     # A nested class loses its qualified name on the way to a Ray worker, which can be the writer.
     if known is not None:
         qualname = known.__qualname__
@@ -182,15 +183,13 @@ def _resolve_class(module: str | None, qualname: str, class_id: str, create: Cal
         return known
     created = create()
     _received_classes.add(created)  # This precedes the next line, after which another thread can find the class.
-    known = cloudpickle._lookup_class_or_track(class_id, created)
-    return known
+    return _classes.add(class_id, created)
 
 
 def _class_of_main_script(qualname: str) -> type | None:
     candidates: list[Any]
     if is_ray_worker():  # The classes of its driver's script have arrived with tasks, and belong to no module.
-        with cloudpickle._DYNAMIC_CLASS_TRACKER_LOCK:
-            candidates = [one for one in cloudpickle._DYNAMIC_CLASS_TRACKER_BY_CLASS if one not in _received_classes]
+        candidates = [one for one in _classes.all() if one not in _received_classes]
     else:
         script: Any = sys.modules["__main__"]
         candidates = [reduce(lambda scope, name: getattr(scope, name, None), qualname.split("."), script)]
@@ -201,11 +200,11 @@ def _class_of_main_script(qualname: str) -> type | None:
 
 def _set_class_state(kind: type, state: Any) -> None:
     if kind in _received_classes:
-        cloudpickle._class_setstate(kind, state)
+        _classes.set_state(kind, state)
 
 
 _CLASS_STEPS: dict[str, Callable[..., Any]] = {
-    "_make_skeleton_class": _make_class,
-    "_make_skeleton_enum": _make_enum,
-    "_class_setstate": _set_class_state,
+    MAKE_CLASS: _make_class,
+    MAKE_ENUM: _make_enum,
+    SET_CLASS_STATE: _set_class_state,
 }

@@ -19,6 +19,8 @@ from datetime import timedelta
 from fractions import Fraction
 from typing import Any, ClassVar
 
+from humanize import naturalsize
+
 from rayqueue.common.text.excerpts import excerpt, quoted
 from rayqueue.common.text.passwords import without_secrets
 from rayqueue.common.util.error_text import closest_name
@@ -334,15 +336,8 @@ def parse_duration(value: str) -> int:
 
 
 def size_text(size: float | None) -> str:
-    """Formats a number of bytes, as in "512 B" or "1.5 KiB"."""
-    if size is None:
-        return "-"
-    units = ("B", "KiB", "MiB", "GiB", "TiB")
-    step = 0
-    while abs(size) >= 1024 and step < len(units) - 1:
-        size /= 1024
-        step += 1
-    return f"{size:.0f} {units[step]}" if step == 0 else f"{size:.1f} {units[step]}"
+    """Formats a number of bytes, as in "512 Bytes" or "1.5 KiB"."""
+    return "-" if size is None else naturalsize(size, binary=True)
 
 
 def parse_size(value: str) -> int:

@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import ray
 
+from rayqueue.common.ray import private_pickling
 from rayqueue.common.text.excerpts import excerpt
 
 log = logging.getLogger("rayqueue.cluster")
@@ -32,7 +33,12 @@ ADVICE = "Upgrade rayqueue, or use an earlier version of Ray."
 LIBRARIES = ("ray.data", "ray.serve")
 
 # The private names that each function needs, and the consequence if one of them is missing.
-_requirements: list[tuple[Sequence[str], str]] = []
+_requirements: list[tuple[Sequence[str], str]] = [
+    (
+        [f"ray.cloudpickle.cloudpickle:{name}" for name in private_pickling.PRIVATE_NAMES],
+        "A queue cannot write or read an item whose class is defined in a script.",
+    )
+]
 # The functions whose failure this process has logged.
 _reported: set[str] = set()
 

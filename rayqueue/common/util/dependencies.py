@@ -45,8 +45,10 @@ class Package(NamedTuple):
 
     def is_older(self, version: str) -> bool:
         """Returns whether a version is below the lower bound of the requirement, or below the version that it pins."""
-        minimum = re.split("[>=]=", self.requirement)[1]
-        return _release(version) < _release(minimum)
+        from packaging.version import Version  # Importing this module must need only the standard library.
+
+        minimum = re.split("[>=]=", self.requirement)[1].partition(",")[0]
+        return Version(Version(version).base_version) < Version(minimum)
 
     def can_be_found(self) -> bool:
         """Returns whether Python finds the module. It does not import it."""
@@ -145,15 +147,6 @@ class Dependency(NamedTuple):
             f"{problem} Run `pip install '.[{self.extra}]'` there in a clone of rayqueue's repository, or run "
             f"`{command}`."
         )
-
-
-def _release(version: str) -> tuple[int, ...]:
-    """Returns the leading numbers of a version, without trailing zeros."""
-    numbers = re.split(r"[^\d.]", version)[0]
-    release = [int(number) for number in numbers.split(".") if number]
-    while release and not release[-1]:
-        release.pop()
-    return tuple(release)
 
 
 _PROTOBUF = (

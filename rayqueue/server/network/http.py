@@ -5,6 +5,10 @@ hands its socket over. An `HttpConnection` is then a client's connection like an
 its memory, follows quotas, and ends when its user loses a permission. It handles one request at a time.
 """
 
+# Decision: h11 parses the requests here, although the console uses aiohttp.
+# Reason: aiohttp would add 11 MiB to each broker that serves schemas, and its import takes 0.14 s. Its server would
+#   also need a second implementation of the quotas and the logins.
+
 from __future__ import annotations
 
 import asyncio

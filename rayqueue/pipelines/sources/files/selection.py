@@ -44,6 +44,7 @@ _TABLE_ERROR = (
 
 def compile_pattern(pattern: str) -> re.Pattern[str]:
     """Returns the expression for a glob. `*` and `?` stay within a name, and `**` also crosses directories."""
+    # `glob.translate` takes a `**` inside a name for `*`, so `**.csv` would silently omit the files in directories.
     expression = ""
     for part in _GLOB_PARTS.findall(pattern):
         if part in _WILDCARDS:
