@@ -44,7 +44,7 @@ from rayqueue.client.queue.optional_ray import (
 )
 from rayqueue.client.stored_paths import StoredUnpickler
 from rayqueue.common.protocol.dead_letters import error_text
-from rayqueue.common.ray.private_pickling import BUILTIN_TYPE, MAKE_CLASS, MAKE_ENUM, SET_CLASS_STATE, ClassesByValue
+from rayqueue.common.util.private_pickling import BUILTIN_TYPE, MAKE_CLASS, MAKE_ENUM, SET_CLASS_STATE, ClassesByValue
 from rayqueue.errors import MissingDependency, RecordTooLarge, SerializationError
 
 _CLOUDPICKLE_COPIES = ("ray.cloudpickle", "cloudpickle")

@@ -19,8 +19,8 @@ from typing import Any, NamedTuple
 
 import ray
 
-from rayqueue.common.ray import private_pickling
 from rayqueue.common.text.excerpts import excerpt
+from rayqueue.common.util import private_pickling
 
 log = logging.getLogger("rayqueue.cluster")
 

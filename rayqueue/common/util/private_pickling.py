@@ -1,7 +1,7 @@
 """The private API of cloudpickle, through which a queue decides which class a pickled class becomes.
 
-This is the part of `private` that must not import Ray, because a light client uses the package cloudpickle instead of
-Ray's copy. `private` checks the names together with its own.
+This is the part of `common.ray.private` that a light client needs. It has no Ray, and uses the package cloudpickle
+instead of Ray's copy. That module checks these names together with its own.
 """
 
 from __future__ import annotations
