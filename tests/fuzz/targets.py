@@ -609,6 +609,9 @@ def fuzz_hostile_table(data: bytes) -> bool:
         with_times = twins.compiled.table_copier(table.schema.append(pa.field("time", pa.int64())))
         if (message := with_times.snapshot_unchecked(table, 2**30, 0)) is not None:
             with_times.write([message, message])
+        with contextlib.suppress(InvalidRecord, ValueError):
+            columns = [random.choice([column, random.randbytes(random.randrange(64))]) for column in table.columns]
+            with_times.snapshot_values(columns, random.randint(0, len(table) + 1), 2**30, 0)
     try:
         check_table(pa.Table.from_batches([table]), {field.name: ColumnType(field) for field in table.schema}, "t")
     except SchemaMismatch:

@@ -128,6 +128,8 @@ def check_table_copier(codec: Any, rows: pa.RecordBatch, random: Random) -> None
     message = message or copier.write([with_times])
     assert_same_rows(pa.ipc.read_record_batch(message, with_times.schema), with_times)
     assert copier.time_range(message, rows.num_columns) == (7, 7)
+    message = copier.snapshot_values(tables[0].columns, len(tables[0]), 2**30, 7)
+    assert_same_rows(pa.ipc.read_record_batch(message, with_times.schema), with_times)
 
 
 def check_twins(name: str, *arguments: Any) -> Any:
