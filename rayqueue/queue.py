@@ -27,6 +27,18 @@ class Queue:
 
     Opening an existing queue changes the settings that you pass, and keeps the others.
 
+    The formats accept these items:
+
+    * `"pickle"` accepts everything that Ray can pickle. A class of the main script arrives as the reader's own class of
+      that name, or else as a copy. A slice of an Arrow table, an Arrow array or a PyTorch tensor is stored without the
+      rest of the data. A dictionary, a dense union and a nested `string_view` keep all their values.
+    * `"json"` accepts `None`, `bool`, `str`, `int` of up to 2,048 bits, finite `float`, lists, and dicts with `str`
+      keys. Tuples and NumPy arrays arrive as lists, and NumPy scalars as Python values.
+    * `"bytes"` accepts `bytes`, `bytearray`, `memoryview` and `None`.
+
+    The queue frees finished items in whole segments of 16 MiB, so an unfinished item keeps its segment on the disk. On
+    a full disk, `put` fails and the workers continue. Deleting the queue's topic has the effect of `delete`.
+
     Args:
         maxsize: The number of waiting items at which `put` blocks. 0 means no limit, which is the default.
         actor_options: Accepted for compatibility with Ray. It has no effect, because the queue has no actor.
@@ -181,7 +193,11 @@ class Queue:
         return run(self._handle.get(1, block, timeout))[0]
 
     async def get_async(self, block: bool = True, timeout: Duration | None = None) -> Any:
-        """Works like `get`, without blocking the event loop. A cancelled call loses no item."""
+        """Works like `get`, without blocking the event loop. A cancelled call loses no item.
+
+        If the call has already removed an item, the process puts it back at the end of the queue. If the queue is still
+        full when the process exits, the item moves to the dead letters.
+        """
         return (await run_async(self._handle.get(1, block, timeout)))[0]
 
     def get_nowait(self) -> Any:
@@ -202,6 +218,18 @@ class Queue:
 
         The item is delivered again if the block raises an exception, or if the process dies. The lock is renewed for as
         long as the block runs.
+
+        A background thread renews the lock, and cannot run during a call that holds the GIL. Set `lock_timeout` above
+        the duration of such a call, or another worker repeats the task. The first success still finishes the item,
+        unless it has become a dead letter.
+
+        The last delivery of an item waits for a healthy worker, preferably one that has not failed the item and whose
+        last task has succeeded. The threads of a process are one worker, which counts as waiting for ten seconds after
+        its last call. If a worker's last two items have failed and another worker is healthy, it leaves the retries to
+        the others, and receives new items one at a time until one succeeds.
+
+        A process that dies or freezes fails all of its items. From its third delivery on, or for its last one, such an
+        item goes to a process that runs nothing else. That isolation ends after `lock_timeout`.
         """
         return run(self._handle.receive(block, timeout))
 

@@ -34,6 +34,9 @@ class ShareConsumer:
 
     The consumer is thread-safe. Use it in a `with` block or call `close`.
 
+    Other records pass a failing one, up to 150,000 separate ranges of unfinished records in a partition. Without a
+    delivery limit, a record arrives alone from its fifth delivery on, so it does not keep failing its batch.
+
     Args:
         *topics: The names of the topics to subscribe to. One argument may be a dict of settings by their dotted names.
         **settings: Share consumer settings as keyword arguments. `group_id` is required.

@@ -124,6 +124,16 @@ class QueueAdapter(TaskProcessorAdapter):
     death of the replica each use one attempt. The calls of a client raise a `RayQueueError` if the cluster stays
     unavailable.
 
+    Only the first result of a task counts. After its last attempt, a task has the status `FAILURE` and moves to
+    `failed_task_queue_name`. A task without a handler, or with corrupt arguments, fails immediately and moves to
+    `unprocessable_task_queue_name`. Both queues are optional. If Serve stops a replica, its unfinished tasks go to
+    another one without using an attempt. If you purge or delete the queue, its tasks keep their status, as in Celery.
+
+    Serve runs its health check on the replica's event loop, so write a handler that blocks as a plain function.
+
+    The topics are `serve-status.<queue_name>` and `serve-results.<queue_name>`. To remove an application's data, delete
+    them together with the queues.
+
     Args:
         config: The queue, the retries and the queues for failures. Its `adapter_config` is a `QueueAdapterConfig`, or
             `None` for the defaults.

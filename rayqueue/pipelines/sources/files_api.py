@@ -79,6 +79,19 @@ def ingest_files(
 
     A source is a stage. `map_topic` describes when the call returns, and how it replaces a running version.
 
+    A name that starts with `.` or `_` is hidden, unless its part of the pattern starts with that character. A `_` hides
+    neither a binary file nor a directory such as `_day=1`. The status counts hidden files that look like data, and
+    links that it does not follow, as `ignored_files`. The prefix of a URI is not percent-decoded.
+
+    In a directory, a new path continues a file if it has that file's inode and written rows. In a bucket, it must have
+    the same ETag and base name, and be written within an hour of a listing that had the original. The source waits 15
+    seconds for the deletion of the original. A copy on Azure gets a new ETag, so it is a new file. A moved file keeps
+    the format and the columns of its first path.
+
+    A name in a file matches a column exactly, or else without case and surrounding spaces if that match is unique. A
+    CSV file can have a title of up to 30 lines. Text after a closing quote fails its row, or the rest of the file if
+    the end of that row is uncertain. A row of JSON can have 500 levels and about 2,000,000 values.
+
     Args:
         uri: A directory that all workers can read, or a URI such as `"s3://bucket/prefix"`. The schemes are those of
             `remote.storage.uri`, and the credentials come from the environment of the workers.

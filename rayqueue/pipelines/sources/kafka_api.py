@@ -50,6 +50,10 @@ def ingest_kafka(
 
     A source is a stage. `map_topic` describes when the call returns, and how it replaces a running version.
 
+    The path of a certificate must exist for this process and for the workers. Credentials travel to the workers through
+    Ray. With `value_format`, a missing target gets its columns from the topic's subject and its first records. If there
+    are neither, create the target or pass `value_schema`.
+
     Args:
         topic: The topic in the other cluster.
         target: The topic to write. If it does not exist, the call creates it with the partitions, the cleanup policy

@@ -141,6 +141,22 @@ def map_topic(
 
     A duration is a number of seconds, a `timedelta` or a text such as `"5m"`.
 
+    An outage of a service does not fail a trial, unless the calls exceed `batch_timeout`. A first deployment has no
+    trial. Until the old version is replaced, Ctrl-C cancels the deployment. If the script is killed, the deployment
+    continues.
+
+    The workers receive the source of your modules that the function imports, up to 16 MiB, but no data files, compiled
+    extensions or installed packages. If a pickled model needs one of your modules, import it in your class. With
+    `value_format`, a new field reaches the function before the next deployment only if the target has a column of that
+    name, or if the field is inside a struct. `value_schema` fixes these columns.
+
+    The HTTP statuses 408, 502, 503, 504 and 529, and gRPC's `UNAVAILABLE` and `DEADLINE_EXCEEDED`, show an outage. The
+    status 429, `RESOURCE_EXHAUSTED` and `ThrottlingException` show a rate limit. A worker honours `Retry-After` up to
+    five minutes. The stage finds a series of up to 100 bad records. A bad last record looks like the start of an
+    outage, so the stage replaces the worker once, and then gives up at most ten such records. A deployment that has
+    worked and has no dead-letter topic keeps retrying instead. If a dead letter exceeds its topic's
+    `max.message.bytes`, the stage stops at the record.
+
     Args:
         fn: A function that takes a batch, or a class whose instances do. Each worker keeps one instance. It
             returns anything that `Producer.produce_batch` accepts, an iterator of those, or `None` for no rows. The
