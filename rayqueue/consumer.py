@@ -75,7 +75,12 @@ class BaseConsumer[DriverT: Driver]:
         return [] if subscription is None else subscription.expressions()
 
     def assignment(self) -> list[TopicPartition]:
-        """Returns the partitions that are assigned to this consumer, sorted."""
+        """Returns the partitions that are assigned to this consumer, sorted.
+
+        The assignment changes only inside a poll. If another member has taken over a finished partition since then, you
+        can still pause it, seek in it and commit its unchanged offset, which stores nothing. A commit of another offset
+        raises `PartitionNotOwned`.
+        """
         self._driver.check_usable()
         return [TopicPartition(*key) for key in sorted(self._core.subscriptions.assignment)]
 
@@ -645,7 +650,11 @@ class Consumer(BaseConsumer[BlockingDriver]):
         self._driver.run(self._core.seek_to_committed())
 
     def pause(self, *partitions: Any) -> None:
-        """Stops returning records from the given partitions, or from all assigned partitions, until `resume`."""
+        """Stops returning records from the given partitions, or from all assigned partitions, until `resume`.
+
+        A paused partition keeps its prefetched records, unless other partitions need the memory. A loop with `stop_at`
+        does not end until you have resumed it.
+        """
         self._driver.run(self._core.set_paused(parse_partitions(partitions), True))
 
     def resume(self, *partitions: Any) -> None:

@@ -99,6 +99,11 @@ class BaseProducer[DriverT: Driver](ABC):
         The producer copies the arguments, so you can modify them after the call returns. `send` is an alias of this
         method.
 
+        If a schema change gives a name another meaning, the producer converts its unacknowledged records again. A
+        record fails with `SchemaMismatch` instead if its value is no longer available: the name was a former, dropped
+        or metadata name, or the new field has another type. It also fails if the name belongs to the key column or to
+        `partition.by`.
+
         Args:
             topic: The name of the topic.
             value: For an untyped topic, `bytes`, `str` (encoded as UTF-8), `None`, or any object that
@@ -321,6 +326,16 @@ class Producer(BaseProducer[BlockingDriver]):
     `len(producer)` is the number of records that have no outcome yet. You can pickle a producer, which copies only its
     settings, and you can keep using it in a forked child. Only the parent sends the records from before the fork.
 
+    If the leader rejects one record, the producer sends the other records of its batch again. In a transaction, the
+    rejection fails all records instead. With `acks=0`, the whole batch is lost. Without idempotence, the records can
+    follow later ones, unless `max.in.flight` is 1.
+
+    If a topic is deleted, its undelivered records fail with `UnknownTopicOrPartition`. Records that still wait for
+    `linger.ms` can reach a new topic of the same name, so call `flush` before you delete a topic.
+
+    Ctrl-C interrupts any wait and leaves the producer usable. An interrupted `produce` may or may not have accepted its
+    record. If Ctrl-C ends a `with` block, the producer waits three seconds for its records.
+
     Args:
         config: Producer settings by their dotted Kafka names, such as `{"linger.ms": 5}`.
         **settings: The same settings as keyword arguments, such as `linger_ms=5`.
@@ -368,6 +383,13 @@ class Producer(BaseProducer[BlockingDriver]):
         one batch at a time. It returns when the stream has ended. If the stream or a row fails before that, the call
         waits for the earlier rows, and raises an error that states how many were written. The open transaction can
         then only be aborted.
+
+        While a write of at least 64 KiB to many partitions is in flight, the producer collects further rows for at most
+        one second. It also collects tables that follow each other quickly, for at most 250 ms or until you wait for a
+        result. It collects up to half of `buffer.memory`, and at most 32 MiB. `flush` ends both waits.
+
+        A row counts with its size in Arrow, so a null in a column of a fixed size is as large as a value. If such a
+        column is often null, give it the type `bytes` or set `compression.type`.
 
         Args:
             topic: The name of the topic.

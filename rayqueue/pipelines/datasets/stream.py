@@ -141,6 +141,9 @@ def stream_topic(
     Each dataset of a typed topic has the current schema. The datasets do not use Ray Data's checkpoints, because the
     stream stores its own progress.
 
+    The stream reads added partitions from their beginning. If a dataset takes longer than `max_poll_interval_ms` while
+    another stream of the group is waiting, the stream loses its partitions and the dataset is repeated.
+
     Args:
         topic: The name of the topic.
         group_id: The consumer group that stores the stream's progress.

@@ -77,6 +77,13 @@ def train_iterator(
     omits its last records if there are fewer of them than ranks, and logs a warning. A single rank always receives
     all records. With `drop_last`, an epoch omits up to one batch per rank, without a warning.
 
+    A loop counts once it asks for its second batch, so `next(iter(batches))` does not change the next loop. While the
+    cluster is unavailable, a loop waits and logs a warning. `collate` runs at the same time as your model, so give a
+    random one its own generator.
+
+    Brokers send whole stored batches, so a shuffled epoch usually downloads a quarter to a half more than its range.
+    After a shuffled loop that ends early, a single rank gets a new order, and several ranks must call `set_epoch`.
+
     Args:
         source: A `TopicRange`, which must be the same on all ranks. A topic name means the topic's current records.
             Several ranks cannot each pass a name, because the topic may grow between their calls.
