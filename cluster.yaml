@@ -14,7 +14,41 @@
 #
 # DO NOT CHANGE THE BROKERS' node_config OR THE SSH KEY AFTER THE FIRST `ray up`. Nothing happens at first. But once the
 # instances have stopped, `ray up` launches new brokers with empty disks. To get your data back, revert the change, and
-# run `ray down` and `ray up`. The guide lists all such changes, and shows how to move the brokers to other machines.
+# run `ray down` and `ray up`. If you have changed cluster_name or the region, run `ray down` before you revert.
+# Afterwards, delete the unused instances and their volumes. These changes have that effect:
+#
+# * Any change in the node_config of the type `broker`, such as the image, the instance type, the role or the volume.
+# * Other subnets, another security group or another key pair, which Ray adds to node_config.
+# * Any change in `auth`, including the contents of the SSH key. Another computer can have another key.
+# * Another cluster_name, region, zone or name of the node type.
+#
+# The boot then waits for the old disks. A change of `auth` or of the network also replaces the head at the next `ray
+# up`. No node knows the old cluster then, so an empty one starts. You can freely change file_mounts, the commands and
+# the GPU workers.
+#
+# Other machines for the brokers: Add a second node type with the label rayqueue=broker, and raise max_workers. Remove
+# the old brokers with `rayqueue broker remove` before you remove their type. Each `ray up` restarts the cluster. Ray
+# leaves the instances of a removed type running, so terminate them and delete their volumes yourself.
+#
+# Roles: rayqueue needs only the guide's four S3 actions. If your own tasks make multipart uploads, add
+# s3:AbortMultipartUpload. The head's role replaces Ray's default role, which cannot pass a role on to the workers. Its
+# EC2 actions apply to all instances of your account, and its last statement is for the account's first spot instance.
+# Your own credentials need iam:PassRole for rayqueue-head.
+#
+# Backup: The launcher does not drain the nodes, so run `rayqueue shutdown` before `ray down` if the backup and the
+# tiered topics must be complete. For a boot that restores the backup on empty disks, add `-c
+# backup.uri=s3://YOUR_BUCKET/backup` to the arguments of boot.sh below.
+#
+# Failures: After a reboot of the head, run `ray up` again. The autoscaler replaces a lost broker instance, whose volume
+# remains in your account.
+#
+# Console: `rayqueue status` shows the IP address of its node. Run this command, and open http://localhost:8092:
+#
+#   ssh -i ~/.ssh/ray-autoscaler_us-west-2.pem -L 8092:BROKER_IP:8092 ubuntu@HEAD_IP
+#
+# Tests: With moto as EC2, IAM and S3, they cover the roles, the first start, a backup, a GPU worker's access to the
+# bucket, `ray down` and `ray up`, a changed node_config and its revert, and a terminated broker. moto only approximates
+# IAM. The statement for spot instances, a security group, a real GPU and a replaced head have not been tested.
 
 cluster_name: rayqueue
 
@@ -25,6 +59,7 @@ provider:
   # node_config.SubnetIds, and add the zone as the label ray.io/availability-zone.
   availability_zone: us-west-2a
   # Ray stops on-demand instances instead of terminating them, and restarts them with their disks when it needs them.
+  # Keep this setting. Without it, `ray down` terminates the instances, and only their detached volumes remain.
   cache_stopped_nodes: true
 
 auth:

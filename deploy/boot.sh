@@ -4,6 +4,19 @@
 #   boot.sh --min-nodes N [OTHER OPTIONS OF rayqueue start] [-- COMMAND...]
 #
 # A step that fails is logged and repeated until it succeeds. The delay doubles each time, up to 160 seconds.
+#
+# To run Ray as a service, create its token with `ray get-auth-token --generate` on the head, and copy ~/.ray/auth_token
+# to every machine. Then run these commands on the head:
+#
+#   bash boot.sh --min-nodes 3 --node-selector rayqueue=broker --data-dir /var/lib/rayqueue -- python pipeline.py /shared/landing &
+#   exec ray start --block --head
+#
+# Run this command on each broker machine. Its variable gives the brokers a normal CPU priority.
+#
+#   RAY_worker_niceness=0 exec ray start --block --address=HEAD_IP:6379 --labels=rayqueue=broker
+#
+# Let the services restart whenever Ray exits. Its status is 1 even after a clean drain. With systemd, set
+# KillMode=mixed, so that only `ray start` receives SIGTERM.
 set -u
 
 retry() {

@@ -1,6 +1,6 @@
 # A RayCluster that starts rayqueue and your stages at each boot of its head. There are three broker pods, each with a
 # persistent volume and a service, and an autoscaling group of spot GPU workers.
-# No pod of this file has run on Kubernetes. See docs/deployment.md for what we have tested.
+# No pod of this file has run on Kubernetes. The tests are described below.
 #
 # 1. Build and push the image of the Dockerfile in this directory.
 #
@@ -29,6 +29,28 @@
 # Clients outside Kubernetes: Give the services the type LoadBalancer, create a DNS name for each of them, and set
 # advertised.host={rayqueue-service}.YOUR_DOMAIN. Mount a certificate for these names from a secret, and set
 # external.security.protocol=SSL and external.ssl.certificate.location. See docs/guides/external-access.md.
+#
+# TLS: With KubeRay's spec.tlsOptions, also pass rayqueue's own TLS settings to boot.sh.
+#
+# Evictions: If the head is evicted, all of Ray restarts, and clients retry until their timeouts. After the eviction of
+# a broker pod, the probe fails in all broker pods until the cluster can spare the next one. The pods keep serving.
+#
+# A new image: KubeRay does not restart pods for a changed manifest, so replace them one at a time. `kubectl delete pod`
+# ignores the disruption budget, so wait until all pods are ready before each deletion.
+#
+# Console: `rayqueue status` shows the IP address of its pod. Run `kubectl port-forward POD_NAME 8092`.
+#
+# Metrics: Give Prometheus the token and this configuration. Only the target with the console is up.
+#
+#   dns_sd_configs: [{names: [rayqueue-metrics.default.svc], type: A, port: 8092}]
+#
+# DO NOT SET spec.idleTerminationOptions. Ray's autoscaler would suspend or delete the busy cluster, because it counts
+# neither detached actors nor the clients that connect by address. autoscalerOptions.idleTimeoutSeconds is a different
+# setting, which only removes idle worker pods.
+#
+# Tests: Kubernetes 1.34's API server accepts the manifests of this directory and enforces the budget, and KubeRay 1.8
+# creates their pods. Their commands run on test hosts, through a restart of all of Ray. The tests run no container,
+# volume, service or autoscaler. They lint the Dockerfile and run its installation step, but build no image.
 apiVersion: v1
 kind: ConfigMap
 metadata:

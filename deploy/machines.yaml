@@ -9,6 +9,23 @@
 #   ray exec deploy/machines.yaml 'ray job logs --follow rayqueue-boot'
 #
 # The launcher runs `ray stop` on each machine, which ends any other Ray of that user.
+#
+# The machines need Ubuntu 24.04 or Debian 12, and rsync. The data is in /var/lib/rayqueue.
+#
+# Stop and start: `ray down deploy/machines.yaml` stops Ray on the head, and the other machines follow about a minute
+# later. The next `ray up` continues from the disks.
+#
+# Reboots: The head starts Ray again on a broker's machine. Run `ray up` if that machine was away for more than 15
+# minutes, or if the head has rebooted.
+#
+# A reinstalled machine: Give it the same address and key. When `ray status` on the head shows it as uninitialized, run
+# `ray up`. That restarts all of Ray and sets the machine up, and the cluster replaces the lost broker.
+#
+# Your own computer: The launcher keeps the machines' state in /tmp/ray. Without it, `ray exec` finds no head, and `ray
+# down` stops nothing. After a reboot or on another computer, run `ray up --no-restart deploy/machines.yaml` first.
+#
+# Tests: They cover the first start, `ray down` and `ray up`, and a broker's machine that returns with its disk or with
+# an empty one. They do not cover an absence of 15 minutes.
 
 cluster_name: rayqueue
 

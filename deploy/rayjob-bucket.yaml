@@ -1,8 +1,12 @@
 # A job that runs its own brokers without persistent volumes. It restores them from a bucket, and ends with a backup.
-# No pod of this file has run on Kubernetes. See docs/deployment.md for what we have tested.
+# No pod of this file has run on Kubernetes. See kuberay.yaml for what we have tested.
 #
 # Set the image and the bucket. Give all pods access to the bucket, for example with a serviceAccountName. The job's
 # runtimeEnvYAML is not enough, because the brokers do not inherit its variables.
+#
+# bucket_job.py passes restore="force", so that it also continues after its pods were killed. The stages then repeat the
+# work since the last backup, and their topics still get each result once. A run also replaces an earlier one that is
+# still going. If you prefer an error in both cases, remove the argument.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:

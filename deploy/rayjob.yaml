@@ -1,5 +1,5 @@
 # A job that has its own Ray cluster, and connects to the brokers of kuberay.yaml by address. Apply that file first.
-# No pod of this file has run on Kubernetes. See docs/deployment.md for what we have tested.
+# No pod of this file has run on Kubernetes. See kuberay.yaml for what we have tested.
 apiVersion: ray.io/v1
 kind: RayJob
 metadata:

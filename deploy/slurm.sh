@@ -11,6 +11,12 @@
 # ends on a node after the first five minutes. To end it cleanly and for good, run
 # `scancel --batch --signal=TERM JOB_ID`.
 #
+# The next run can get other nodes, which is why the data directory is shared. Its file locks must exclude the other
+# nodes, so Lustre needs the mount option `flock`. The replicas protect you from the loss of a node, but not from the
+# loss of that file system.
+#
+# The tests run this script on Slurm 22.05 with three hosts on one machine, without a network file system or cgroups.
+#
 #SBATCH --job-name=rayqueue
 #SBATCH --dependency=singleton
 #SBATCH --nodes=3
