@@ -400,6 +400,14 @@ def start(
     Several processes can call the function at the same time, and then share one cluster. Ctrl-C stops the processes of
     a cluster that this call has started.
 
+    In a Ray job, the servers keep the parts of the runtime environment that provide the interpreter and its packages,
+    such as `pip`, `uv`, `conda` and `image_uri`. They keep `env_vars`, `working_dir` and `py_modules` only if rayqueue
+    or a dependency is imported from there. On a Ray cluster with `RAY_USE_TLS`, a new cluster needs an explicit
+    `security.protocol`.
+
+    You can interrupt a restore and start again. If two clusters restore one backup at once, one of them fails.
+    Retention and compaction continue by the original ages of the records.
+
     Args:
         name: The name of the cluster. One Ray cluster can host several rayqueue clusters.
         brokers: The minimum number of brokers, which are spread over the zones and nodes. They share nodes if

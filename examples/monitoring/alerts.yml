@@ -1,4 +1,5 @@
-# Alert rules for rayqueue. docs/monitoring.md explains what to do for each alert.
+# Alert rules for rayqueue. Each description states what to do. Adapt the thresholds for latency and lag to your
+# application.
 groups:
   - name: rayqueue
     rules:
@@ -9,6 +10,9 @@ groups:
           severity: critical
         annotations:
           summary: "Prometheus cannot scrape the console, so no other alert can fire."
+          description: >-
+            Run 'rayqueue status'. The console's node may be down, or the console may have moved to another URL.
+            Prometheus shows status 401 for a wrong token.
 
       - alert: RayqueueNoActiveCoordinator
         expr: rayqueue_active_coordinator == 0
@@ -17,6 +21,9 @@ groups:
           severity: critical
         annotations:
           summary: "No coordinator is active, so failed leaders are not replaced."
+          description: >-
+            Existing leaders keep serving. Restore a majority of the coordinators. See
+            docs/troubleshooting.md#the-coordinator-is-unavailable.
 
       - alert: RayqueuePartitionsOffline
         expr: rayqueue_offline_partitions > 0
@@ -25,6 +32,8 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} partitions can be neither read nor written."
+          description: >-
+            Start a broker that was in sync. See docs/troubleshooting.md#a-partition-is-offline.
 
       - alert: RayqueuePartitionsBelowMinIsr
         expr: rayqueue_under_min_isr_partitions > 0
@@ -33,6 +42,8 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} partitions reject writes with acks=all."
+          description: >-
+            Bring back the missing replicas. See docs/troubleshooting.md#partitions-are-under-replicated.
 
       - alert: RayqueueDiskRejectsWrites
         expr: rayqueue_disk_writable == 0
@@ -41,6 +52,9 @@ groups:
           severity: critical
         annotations:
           summary: "The disk of {{ $labels.process }} is full, fails or hangs."
+          description: >-
+            'rayqueue status' shows the directory and the error. Free space or repair the disk. The alert ends when a
+            test write succeeds.
 
       - alert: RayqueueUncleanElection
         expr: rayqueue_unclean_partitions > 0
@@ -48,6 +62,9 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $value }} partitions may have lost acknowledged records."
+          description: >-
+            Find the partitions with 'rayqueue status', and produce their latest records again if you can. The alert
+            ends with the partition's next election.
 
       - alert: RayqueueBrokerDown
         expr: rayqueue_broker_up == 0
@@ -56,6 +73,8 @@ groups:
           severity: warning
         annotations:
           summary: "Broker {{ $labels.broker }} is offline."
+          description: >-
+            Restart Ray on its node, or replace the node.
 
       - alert: RayqueueProcessDown
         expr: rayqueue_process_up == 0
@@ -64,6 +83,8 @@ groups:
           severity: warning
         annotations:
           summary: "The process {{ $labels.process }} is not running."
+          description: >-
+            Read its problem and find its log file with 'rayqueue status --verbose'.
 
       # The series are missing while the broker or the console restarts, so the rule looks back.
       - alert: RayqueueRepeatedRestarts
@@ -72,6 +93,8 @@ groups:
           severity: warning
         annotations:
           summary: "Ray has recently restarted servers {{ $value }} times. The cause is: {{ $labels.cause }}."
+          description: >-
+            See docs/troubleshooting.md#servers-keep-restarting.
 
       - alert: RayqueuePartitionsUnderReplicated
         expr: rayqueue_under_replicated_partitions > 0
@@ -80,6 +103,8 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $value }} partitions have a replica that is out of sync."
+          description: >-
+            See docs/troubleshooting.md#partitions-are-under-replicated.
 
       - alert: RayqueueCorruptReplica
         expr: rayqueue_suspect_partitions > 0 or rayqueue_quarantined_replicas > 0
@@ -87,6 +112,9 @@ groups:
           severity: warning
         annotations:
           summary: "A replica has found corrupt or missing data."
+          description: >-
+            The replica repairs itself if another copy exists. Check the broker's disk in any case. See
+            docs/troubleshooting.md#a-replica-is-suspect. A kept quarantine keeps the alert firing until you remove it.
 
       - alert: RayqueueIsrUnstable
         expr: max by (job) (changes(rayqueue_isr_shrinks_total[15m])) > 3
@@ -95,6 +123,9 @@ groups:
           severity: warning
         annotations:
           summary: "Replicas keep falling out of sync."
+          description: >-
+            Look for an overloaded node, a slow disk or packet loss. See
+            docs/troubleshooting.md#leaders-change-although-nothing-has-failed.
 
       - alert: RayqueueDiskAlmostFull
         expr: rayqueue_disk_free_bytes / rayqueue_disk_size_bytes < 0.1
@@ -103,6 +134,8 @@ groups:
           severity: warning
         annotations:
           summary: "Broker {{ $labels.broker }} has {{ $value | humanizePercentage }} of its disk space left."
+          description: >-
+            Run the command that 'rayqueue status' advises for the largest topic, or add a broker and rebalance.
 
       - alert: RayqueueCompressionFailing
         expr: rayqueue_compression_failing == 1
@@ -111,6 +144,8 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.process }} keeps failing to compress segments, so they take more disk space."
+          description: >-
+            See docs/troubleshooting.md#the-compression-of-segments-fails.
 
       - alert: RayqueueUploadsStalled
         expr: |
@@ -121,6 +156,9 @@ groups:
           severity: warning
         annotations:
           summary: "A partition of {{ $labels.topic }} has waited {{ $value | humanizeDuration }} for an upload."
+          description: >-
+            The records stay on the brokers' disks. 'rayqueue status' shows the error of the object store. The brokers
+            retry automatically.
 
       - alert: RayqueueBackupOverdue
         expr: rayqueue_backup_overdue == 1
@@ -129,6 +167,9 @@ groups:
           severity: warning
         annotations:
           summary: "The backup is overdue. 'rayqueue status' shows its age and the cause."
+          description: >-
+            rayqueue_backup_age_seconds is what a loss of all disks would cost now. 'rayqueue status' names the cause,
+            such as an offline partition or an error of the store. The backup continues when you have removed it.
 
       - alert: RayqueueBackupRejectsWrites
         expr: rayqueue_backup_rejects_writes == 1
@@ -137,6 +178,8 @@ groups:
           severity: critical
         annotations:
           summary: "The cluster rejects all writes, because it waits for its backup or has been replaced."
+          description: >-
+            See docs/guides/backups.md#when-the-cluster-rejects-writes.
 
       - alert: RayqueueRequestsRejected
         expr: sum by (job, topic, error) (rate(rayqueue_rejected_requests_total[5m])) > 0
@@ -145,6 +188,8 @@ groups:
           severity: warning
         annotations:
           summary: "Clients keep receiving {{ $labels.error }} for topic '{{ $labels.topic }}'."
+          description: >-
+            'rayqueue doctor' shows the client and the message. See docs/troubleshooting.md#rejected-requests.
 
       - alert: RayqueueProduceLatencyHigh
         expr: |
@@ -156,6 +201,9 @@ groups:
           severity: warning
         annotations:
           summary: "Produce requests to {{ $labels.process }} take up to {{ $value | humanizeDuration }}."
+          description: >-
+            Compare the fsync time and the event-loop delay of the brokers. With acks=all, the slowest in-sync replica
+            determines the latency.
 
       - alert: RayqueueEventLoopSlow
         expr: histogram_quantile(0.99, rate(rayqueue_event_loop_delay_seconds_bucket[5m])) > 0.25
@@ -164,6 +212,9 @@ groups:
           severity: warning
         annotations:
           summary: "The event loop of {{ $labels.process }} stalls for up to {{ $value | humanizeDuration }}."
+          description: >-
+            The process is overloaded or gets too little CPU time, and a longer stall causes a failover. Move other work
+            off the node, rebalance the partitions, or add a broker.
 
       # The group of a source has a lag in its ledger until the next poll, even if no input waits.
       - alert: RayqueueConsumerGroupBehind
@@ -176,6 +227,8 @@ groups:
           severity: warning
         annotations:
           summary: "Group {{ $labels.consumergroup }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
+          description: >-
+            See docs/troubleshooting.md#the-groups-lag-keeps-growing.
 
       - alert: RayqueueDeliveryProblem
         expr: rayqueue_delivery_problem == 1
@@ -184,6 +237,8 @@ groups:
           severity: critical
         annotations:
           summary: "The queue or share group {{ $labels.group }} has the problem {{ $labels.kind }}."
+          description: >-
+            Run 'rayqueue status'. See docs/troubleshooting.md#a-queue-has-a-problem.
 
       - alert: RayqueueQueueBehind
         expr: |
@@ -194,6 +249,9 @@ groups:
           severity: warning
         annotations:
           summary: "The oldest item of queue {{ $labels.queue }} is {{ $value | humanizeDuration }} old."
+          description: >-
+            Run 'rayqueue queue describe'. If nothing is in flight, start the workers, or restart those whose tasks have
+            exceeded the time limit. Otherwise add workers, or look for a task that hangs.
 
       - alert: RayqueueQueueHasDeadLetters
         expr: rayqueue_queue_dead_letters > 0
@@ -202,6 +260,8 @@ groups:
           severity: warning
         annotations:
           summary: "Queue {{ $labels.queue }} has {{ $value }} dead letters."
+          description: >-
+            Read their errors, fix the cause, and send them again. To discard them, run 'rayqueue queue purge dlq.NAME'.
 
       - alert: RayqueueShareGroupBehind
         expr: |
@@ -213,6 +273,8 @@ groups:
           severity: warning
         annotations:
           summary: "Group {{ $labels.sharegroup }} is {{ $value | humanizeDuration }} behind in {{ $labels.topic }}."
+          description: >-
+            Run 'rayqueue group describe'. Add members, or look for a member that keeps renewing a lock.
 
       - alert: RayqueueShareGroupHasFailingRecords
         expr: rayqueue_sharegroup_failing_records{sharegroup!~"(resend|dlq)[.].*"} > 0
@@ -221,6 +283,8 @@ groups:
           severity: warning
         annotations:
           summary: "Group {{ $labels.sharegroup }} has {{ $value }} records of {{ $labels.topic }} that keep failing."
+          description: >-
+            Run 'rayqueue group describe'. See docs/guides/work-queues.md#records-that-keep-failing.
 
       - alert: RayqueueShareGroupGivesUpRecords
         expr: increase(rayqueue_sharegroup_dead_records_total[15m]) > 0
@@ -228,6 +292,8 @@ groups:
           severity: warning
         annotations:
           summary: "Group {{ $labels.sharegroup }} has given up records of {{ $labels.topic }}."
+          description: >-
+            Run 'rayqueue group dead-letters'. Without a dead-letter topic, the group has skipped the record.
 
       - alert: RayqueueTransactionOpenTooLong
         expr: rayqueue_oldest_transaction_age_seconds > 300
@@ -236,6 +302,9 @@ groups:
           severity: warning
         annotations:
           summary: "A transaction has been open for {{ $value | humanizeDuration }}, and delays the readers of its partitions."
+          description: >-
+            See docs/troubleshooting.md#a-transaction-blocks-a-partition. Raise the threshold if your atomic writes take
+            longer.
 
       - alert: RayqueueTransactionHanging
         expr: rayqueue_hanging_transactions > 0
@@ -244,6 +313,8 @@ groups:
           severity: critical
         annotations:
           summary: "A transaction that no coordinator knows blocks its readers until you abort it."
+          description: >-
+            See docs/operations.md#abort-a-hanging-transaction.
 
       - alert: RayqueueStageFailed
         expr: rayqueue_stage_failed == 1

@@ -136,6 +136,10 @@ def create_acls(selection: _Selection, as_json: bool, connection: ConnectionOpti
 
     The command creates an ACL for each user, resource and operation, if the operation applies to that resource.
 
+    The security guide lists the permissions of the common tasks. Aborting a transaction by its partition or group, and
+    listing or restoring the topics of a store, need 'alter' on the cluster. Seeing a queue needs 'describe' on its
+    topic and its group, and its settings need 'describe_configs' on the group.
+
     Examples:
 
     \b

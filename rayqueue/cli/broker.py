@@ -114,6 +114,9 @@ def remove(broker_id: int, throttle: int | None, cancel: bool, yes: bool, cluste
 
     Clients can produce and consume during the removal. The command also works for a broker whose node is lost.
 
+    It changes nothing if a partition has more replicas than there would be brokers. After Ctrl-C, the removal
+    continues.
+
     Examples:
 
     \b
@@ -189,6 +192,8 @@ def recover(data_dir: str | None, yes: bool, cluster: str) -> None:
     The surviving coordinator with the most recent metadata becomes the only voter, and all processes restart. The
     command first shows what may be lost and asks for confirmation. If the lost nodes can return with their disks, start
     them instead.
+
+    The previous metadata log is kept in the survivor's directory, as metadata.before-recovery-EPOCH.
 
     Examples:
 

@@ -364,6 +364,9 @@ def salvage(path: Path, min_end_offset: int, yes: bool) -> None:
     Every valid batch keeps its offsets, and consumers skip the offsets that are lost. The original files are kept next
     to the new log, so you need free space for a copy.
 
+    Damage to a compressed segment loses the records of one frame. A reassignment that waits for the partition continues
+    after the salvage, and deletes the replicas that it removes.
+
     Examples:
 
     \b

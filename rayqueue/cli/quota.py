@@ -45,6 +45,9 @@ def set_quota(
 
     Each limit applies to every process of the cluster separately. A client that exceeds one is slowed down.
 
+    A client may use one second's worth at once. The most specific quota applies, and a user counts for more than a
+    client id. The superuser's reads from mapped files on a broker's node do not count.
+
     Examples:
 
     \b

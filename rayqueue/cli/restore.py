@@ -90,6 +90,9 @@ def restore(
     If the old cluster has not shut down cleanly, it may still be running. Pass --read-only to read
     its history, or --force if that cluster is lost.
 
+    A topic keeps its retention even if this cluster has other defaults. After --force, records that were deleted just
+    before the loss can return, and paused uploads stay paused. A read-only topic gets no Iceberg table.
+
     Examples:
 
     \b

@@ -93,6 +93,8 @@ def list_users(as_json: bool, connection: ConnectionOptions) -> None:
 def delete_user(user: str, yes: bool, connection: ConnectionOptions) -> None:
     """Delete a user and end its connections.
 
+    The user's ACLs remain.
+
     Examples:
 
     \b

@@ -204,7 +204,8 @@ class BrokerConfig(Config, kind="broker"):
         one_of(*CLIENT_AUTH_MODES),
         "Whether the internal listener asks for a client certificate: `none`, `requested` if a client may connect "
         "without one, or `required`. The listener verifies the certificate with `ssl.ca.location`. With `required`, "
-        "the node's certificate must be valid for client authentication too.",
+        "the node's certificate must be valid for client authentication too. The web console never asks for a "
+        "certificate.",
         scope=Scope.NODE,
     )
     advertised_host: str | None = setting(

@@ -198,7 +198,8 @@ class TopicConfig(Config, kind="topic"):
     delete_retention_ms: int = setting(
         24 * 3600 * 1000,
         milliseconds(0),
-        "Time that a compacted topic keeps a tombstone (a record with a null value), in milliseconds.",
+        "Time that a compacted topic keeps a tombstone (a record with a null value), in milliseconds. A consumer "
+        "that is offline for longer can miss the deletion, and such a replica copies the whole partition again.",
     )
     min_compaction_lag_ms: int = setting(
         0, milliseconds(0), "Minimum age of a record before compaction can remove it, in milliseconds."
@@ -350,7 +351,8 @@ class TopicConfig(Config, kind="topic"):
         3_600_000,
         milliseconds(0),
         "Time for which a replaced snapshot of the topic's Iceberg table and its files are kept, in milliseconds. It "
-        "must exceed the duration of a query, and the longest pause of an incremental or streaming reader.",
+        "must exceed the duration of a query, and the longest pause of an incremental or streaming reader. Every "
+        "commit rewrites the list of snapshots, so a table with 10,000 of them is updated at most every 20 seconds.",
     )
     compression_gzip_level: int = _without_effect(-1, _gzip_level, _DEFAULT_LEVEL)
     compression_lz4_level: int = _without_effect(9, integer(1, 17), _DEFAULT_LEVEL)
