@@ -54,7 +54,32 @@ def _connected_command(connection: ConnectionOptions) -> None:
     """Has only the options that most commands share."""
 
 
+def cli_table() -> str:
+    """Returns a row for each top-level command, with the names of its subcommands."""
+    rows = ["| Command | Purpose | Subcommands |", "|---|---|---|"]
+    for name, command in _subcommands(cli):
+        children = ", ".join(f"`{path}`" for path in _command_paths(command))
+        rows.append(f"| `{name}` | {command.get_short_help_str(limit=200)} | {children} |")
+    return "\n".join(rows)
+
+
+def _subcommands(command: click.Command) -> Iterator[tuple[str, click.Command]]:
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            child = command.get_command(context, name)
+            if child is not None and not child.hidden:
+                yield name, child
+
+
+def _command_paths(command: click.Command) -> Iterator[str]:
+    """Yields the words that lead from a group to each of its commands, such as "dead-letters list"."""
+    for name, child in _subcommands(command):
+        yield from [f"{name} {path}" for path in _command_paths(child)] or [name]
+
+
 def cli_reference() -> str:
+    """Returns the help of every command. Only the site has it."""
     context = click.Context(_connected_command, terminal_width=96, max_content_width=96)
     formatter = context.make_formatter()
     _connected_command.format_options(context, formatter)
@@ -98,11 +123,8 @@ def _command_sections(
         return
     paths[command] = context.command_path
     yield f"```text\n{shown.get_help(context)}\n```\n"
-    if isinstance(command, click.Group):
-        for child_name in command.list_commands(context):
-            child = command.get_command(context, child_name)
-            if child is not None and not child.hidden:
-                yield from _command_sections(child, child_name, context, paths)
+    for child_name, child in _subcommands(command):
+        yield from _command_sections(child, child_name, context, paths)
 
 
 def settings_reference(config: type[Config], exclude: Iterable[str] = ()) -> str:
@@ -177,19 +199,16 @@ def kafka_apis() -> str:
 
 
 def native_rpcs() -> str:
-    """Returns the names and the keys of the RPCs that each module declares."""
-    lines = []
+    """Returns the keys of the RPCs that each module declares, with consecutive keys as a range."""
+    rows = ["| Module | Keys |", "|---|---|"]
     for found in pkgutil.walk_packages(protocol.__path__, "rayqueue.common.protocol."):
-        module = importlib.import_module(found.name)
-        apis = _declared_rpcs(module)
-        if not apis:
-            continue
-        names = []
-        for api in apis:
-            mark = r"\*" if api.members_only else ""
-            names.append(f"{api.name}{mark} ({api.key})")
-        lines.append(_entry(found.name.removeprefix("rayqueue."), ", ".join(names), facts=""))
-    return "\n".join(lines)
+        keys = sorted({api.key for api in _declared_rpcs(importlib.import_module(found.name))})
+        firsts = [key for key in keys if key - 1 not in keys]
+        lasts = [key for key in keys if key + 1 not in keys]
+        ranges = [str(first) if first == last else f"{first}-{last}" for first, last in zip(firsts, lasts, strict=True)]
+        if ranges:
+            rows.append(f"| `{found.name.rpartition('.')[2]}.py` | {', '.join(ranges)} |")
+    return "\n".join(rows)
 
 
 def _declared_rpcs(module: ModuleType) -> list[Api]:
@@ -215,7 +234,7 @@ def metrics_reference(families: Iterable[Family]) -> str:
 
 
 GENERATORS: dict[str, Callable[[], str]] = {
-    "cli": cli_reference,
+    "cli": cli_table,
     "kafka apis": kafka_apis,
     "native rpcs": native_rpcs,
     "kafka metrics": lambda: metrics_reference(KAFKA_FAMILIES),

@@ -1,4 +1,4 @@
-"""Replaces the summaries of the API reference with the full docstrings when MkDocs builds the site.
+"""Replaces the indexes of the API and the CLI with the full docstrings and help texts when MkDocs builds the site.
 
 mkdocstrings uses dotted names as anchors, so the links to the reference change too. For example,
 `queue.md#queueput` becomes `queue.md#rayqueue.Queue.put`.
@@ -9,10 +9,12 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from generate import cli_reference
 from mkdocs.structure.pages import Page
 
 REFERENCE = Path(__file__).resolve().parent / "reference"
 API_PART = re.compile(r"<!-- generated: api (\S+) -->(.*?)<!-- end of generated text -->", re.DOTALL)
+CLI_PART = re.compile(r"<!-- generated: cli -->.*?<!-- end of generated text -->", re.DOTALL)
 LINK_WITH_ANCHOR = re.compile(r"\]\(([\w./-]*)#([\w-]+)\)")
 
 # The options of mkdocstrings that differ from those in mkdocs.yml.
@@ -35,6 +37,7 @@ def on_page_markdown(markdown: str, page: Page, **_: object) -> str:
         names = _names_by_anchor(target) if target.parent == REFERENCE else {}
         return f"]({link[1]}#{names.get(link[2], link[2])})"
 
+    markdown = CLI_PART.sub(lambda _: cli_reference(), markdown)
     return LINK_WITH_ANCHOR.sub(translate_link, API_PART.sub(_directive, markdown))
 
 

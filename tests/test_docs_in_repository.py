@@ -121,7 +121,7 @@ def test_reference_has_every_public_name(module_name: str) -> None:
         if section is None:
             missing.append(name)
         elif inspect.isclass(exported):
-            shown = set(re.findall(r"(?:def |`)(\w+)[(`]", section))
+            shown = set(re.findall(r"`(\w+)`", section))
             missing += [f"{name}.{member}" for member in public_members(exported) if member not in shown]
     assert missing == []
 
