@@ -9,6 +9,13 @@ be running. It stores nothing that the cluster needs. If all nodes return with e
 that has the clean mark. It never forces a restore.
 """
 
+# Decision: The monitor calls the same functions as `rayqueue shutdown` and `rayqueue start`. A single-node Ray that
+#   belongs to a program has no monitor, and the program's exit handler shuts the cluster down instead.
+# Reason: No server can restart the cluster, because all of them end with their nodes. After the head has ended, the
+#   other nodes cannot even report their own drains.
+# Cost: A cluster has one more process. The drains and the storage of the GCS are only visible through Ray's private
+#   API. A cluster whose nodes all drain does not wait for a replacement that might join within the grace period.
+
 from __future__ import annotations
 
 import logging

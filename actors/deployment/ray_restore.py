@@ -1,4 +1,14 @@
-"""Runs `actors.deployment.restore` on the nodes of a Ray cluster. `survey` decides when a start may do that."""
+"""Runs `actors.deployment.restore` on the nodes of a Ray cluster. `survey` decides when a start may do that.
+
+* A start looks for a backup only if all of `min_nodes` have joined, and no node has a used directory. Otherwise the
+  disks decide.
+* `cluster.json` and the node monitor prevent a new cluster, but not a restore. The monitor itself never forces one.
+* The name of an actor is the lock for the staging directories. Its holder probes the disks again, and cancels its tasks
+  before it releases it.
+* All generations share the cluster id. The newest metadata has the highest Raft epoch, and the tokens come from its
+  nodes. The planner starts no broker on a directory that this metadata does not name. A fenced cluster leaves nodes
+  with only such directories alone.
+"""
 
 from __future__ import annotations
 

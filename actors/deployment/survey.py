@@ -11,6 +11,11 @@ The nodes of a Ray cluster boot in any order, so empty disks do not prove that t
 4. Without `min_nodes`, the start raises an error instead of waiting.
 """
 
+# Decision: A start trusts every sign of an existing cluster, and that cluster starts only with a majority of its
+#   voters.
+# Reason: A second, empty cluster accepts writes that can never be merged with the first one. A wait does no damage.
+# Cost: If the head has no persistent disk either, only the node selector and `min_nodes` protect an early start.
+
 from __future__ import annotations
 
 import logging

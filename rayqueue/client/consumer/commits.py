@@ -8,6 +8,9 @@ only on the scheduler, unless a docstring allows more. Two rules keep a committe
   case, whereas the current epoch would let the commit overwrite the other member's progress.
 * Requests are sent one at a time, with increasing sequence numbers. A request that has timed out can still arrive
   after a later one, and the coordinator then ignores it because of its number.
+
+A periodic commit also leaves out the records of a loop over batches that has an end. A member does not release their
+partitions to the group.
 """
 
 # Decision: If a signal handler closes a consumer, the final commit leaves out the result of the last read. The consumer

@@ -5,6 +5,11 @@ so with certainty. It converts any other array through Python values, which also
 "safe" cast alone would round floats, drop the time of day from a timestamp, and parse text as numbers.
 """
 
+# Decision: The rules for Python values decide for every writer.
+# Reason: With separate rules for rows, tables and `write_topic`, the same data could pass one of them and fail or
+#   change in another. A faster path that never rejects a value cannot disagree about what is rejected.
+# Cost: A rare conversion, such as one from floats to decimals, takes a few microseconds for each value.
+
 from __future__ import annotations
 
 from datetime import datetime

@@ -1,4 +1,8 @@
-"""The compiled schemas that one client knows."""
+"""The compiled schemas that one client knows.
+
+A failed lookup makes a record undecodable only if the registry responds that it lacks the id. Every other failure
+belongs to the reader.
+"""
 
 from __future__ import annotations
 

@@ -8,6 +8,16 @@ protocol, or a response from another cluster or process. It describes only that 
 `BrokerNotAvailable`. Only `ClusterMetadata`, which asks all brokers, can conclude that the fault is permanent.
 """
 
+# Decision: A connection asks its kernel ten times within a timeout how many bytes the peer has acknowledged. Progress
+#   restarts the timer of a request at the previous check.
+# Reason: A request of 2 MiB takes 17 seconds at 1 Mbit/s. Smaller requests would only move that limit, and a longer
+#   timeout would delay every failover. The socket's own buffer can hide many seconds, so its acceptance of bytes is not
+#   progress.
+# Cost: A silence can end a request after 90% of its timeout. Outside of Linux, the socket's buffer counts as delivered.
+#   So do the buffers of a proxy, which is why `rayqueue proxy` keeps its own small. obstore reports no progress of a
+#   write, so a request to a bucket has a fixed limit. Heartbeats have one too, so a broker loses its session if a full
+#   link delays packets by two seconds.
+
 from __future__ import annotations
 
 import enum

@@ -2,7 +2,19 @@
 
 This module does no I/O. Its operations retry until they succeed or are cancelled, so callers must bound them with a
 timeout.
+
+A client sends no request to a server of another cluster, until that cluster has replaced its own at most of the
+addresses.
 """
+
+# Decision: A failed login, another protocol or another cluster at one address makes only that address unavailable. A
+#   new client fails if no broker accepts it. A running client raises a failed login if half of the brokers reject it
+#   and none accepts it. It changes to another cluster if that one has more than half of the addresses.
+# Reason: After a reboot, another cluster can have a broker's port. TLS and the login precede the server's identity, so
+#   one connection cannot distinguish that cluster from a changed password.
+# Cost: A wrong password is tried at every broker, and a frozen broker delays its error by some seconds. A wrong
+#   certificate on a single process appears as a warning and in the text of timeouts. If the only broker is down, a
+#   cluster on its port looks like its replacement.
 
 from __future__ import annotations
 

@@ -7,6 +7,12 @@ Operations are plain coroutines that retry until they succeed. They have no dead
 `with_timeout` cancels them. Cancellation closes the coroutine, so its `finally` blocks run but cannot await.
 """
 
+# Decision: The blocking and the asyncio clients share coroutines that run on a small scheduler without I/O, and not on
+#   an asyncio event loop.
+# Reason: A private event loop on a thread does not work under gevent, where all green threads share one running loop.
+#   It also cannot let the caller's thread send and receive records. The scheduler runs in virtual time in tests.
+# Cost: Client code can await only the scheduler's own futures.
+
 from __future__ import annotations
 
 import heapq

@@ -11,6 +11,9 @@ written again under a new one. A batch whose earlier attempt may still be writte
 
 Without idempotence, the leader accepts the batches behind one that it has rejected. A partition therefore sends a batch
 alone if a rejection is likely. That is the case for the parts of a split batch, and around a change of the schema.
+
+Without sequence numbers, several batches of a partition are in flight only if all have the last acknowledged schema
+version. A batch whose version was rejected fails if a later one is acknowledged first.
 """
 
 from __future__ import annotations

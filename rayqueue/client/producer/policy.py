@@ -4,6 +4,16 @@ A batch costs the producer, each replica and every reader about the same time, h
 therefore wait for further ones under load. A light load does not wait at all, unless the user has set `linger.ms`.
 """
 
+# Decision: After 64 KiB have gone to eight or more partitions at once, later ones wait for their acknowledgement, for
+#   full batches or for a time limit. Tables also wait while their burst lasts, unless a caller waits for them. The
+#   sender then copies them together.
+# Reason: The limit of requests in flight does not make batches large, because a request holds hundreds of tiny ones.
+#   Nor does the acknowledgement alone, because sending slows the caller. A default for `linger.ms` would also delay a
+#   light load.
+# Cost: The last tables of a burst wait up to 25 ms longer. While one leader is frozen, heavy writes to the others wait
+#   up to a millisecond for each partition, or a second once half of the buffer is used. The sender copies up to 32 MiB
+#   in one step, which delays the event loop of an asyncio producer.
+
 from __future__ import annotations
 
 import math

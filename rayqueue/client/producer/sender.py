@@ -4,6 +4,9 @@ This module does no I/O. All methods run on the client's scheduler, except `on_a
 calls `produce`. That thread sends the records itself if few requests are in flight, which saves a thread switch. If a
 signal interrupts it, `recover` closes the connections and sends the unacknowledged batches again. The leader
 recognizes them only if the producer is idempotent. Otherwise an interrupt can repeat records.
+
+If the leader rejects a batch for one record, the sender halves it until only that call fails. It never splits a batch
+that the log may have, or one of a transaction or of another fixed identity.
 """
 
 # Decision: When a topic's id changes, a record fails if the producer saw the old topic after it had accepted that

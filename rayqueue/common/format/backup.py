@@ -1,4 +1,4 @@
-"""The objects of a cluster's backup. docs/development/backup.md has the rules for writing and deleting them.
+"""The objects of a cluster's backup. `server.backup.ownership` has the rules for writing and deleting them.
 
 ::
 

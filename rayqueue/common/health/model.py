@@ -3,6 +3,8 @@
 `rayqueue.status`, `rayqueue doctor` and the console differ only in how they obtain the metadata and a `ClusterReport`.
 They all pass both to `HealthModel`, and add no rules of their own. The rules for groups need the descriptions of the
 admin client, so they are in `client.admin.group_findings`.
+
+The counts of rejected requests never change the verdict.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """Decides whether a broker may be stopped now. `rayqueue ready`, a rolling restart and an upgrade use these rules.
 
 The rules for the voters need the state of the quorum, so the active coordinator applies them and reports the result.
+
+The problems of queues and share groups never delay a rolling restart or an upgrade.
 """
 
 from __future__ import annotations

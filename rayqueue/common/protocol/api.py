@@ -1,6 +1,6 @@
 """How an RPC is declared and encoded, and the handshake that opens every connection.
 
-An RPC is an `Api` constant next to its messages in this package. docs/development/protocol.md lists all of them.
+An RPC is an `Api` constant next to its messages in this package. docs/development/protocol.md lists their keys.
 Messages are msgspec structs that are encoded as MessagePack arrays. `protocol.versions` describes how a message
 can change. Topic ids are 16 bytes, and timestamps are milliseconds since the epoch.
 """

@@ -19,6 +19,15 @@ A coordinator or a participant can lose committed records, for example in an unc
 left with a *hanging* transaction, for which no coordinator will write a marker. Only an operator can end it.
 """
 
+# Decision: The coordinator numbers the transactions of each transactional id, and a marker stores that number where
+#   Kafka stores the coordinator epoch. A leader ignores a marker whose number it has seen, and rejects a batch that the
+#   coordinator has confirmed under such a number.
+# Reason: The coordinator epoch fences only a former coordinator. The same coordinator can also repeat a marker after a
+#   timeout, and the late copy would then end the producer's next transaction. One number covers both cases, and the
+#   race between a verification and a marker too. A former coordinator needs no other fence, because it writes markers
+#   only for a decision that is committed in its log.
+# Cost: Kafka's DescribeProducers cannot report a coordinator epoch.
+
 from __future__ import annotations
 
 import enum

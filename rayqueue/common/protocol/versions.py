@@ -10,6 +10,16 @@ and its receiver sees the default. The sender fails instead of dropping any othe
 `ignorable`. A receiver rejects a field that it does not know.
 """
 
+# Decision: A cluster has one feature level, and all native RPCs share one sequence of versions. An upgrade recreates
+#   the coordinators first, and lets their placer start each broker again.
+# Reason: All processes come from one package, so separate features or versions would always change together. A struct
+#   can then be a part of several RPCs. With the coordinators first, every actor that the cluster creates during or
+#   after the upgrade has the new runtime environment, and the upgrade needs no stored state.
+# Cost: The level cannot fall, although Kafka allows that for some levels. A message for an older peer is converted in
+#   Python, which makes such a connection slower until both ends are upgraded.
+# Rejected: Fields that an old reader skips, as with Kafka's tagged fields, because a skipped field of a request or of a
+#   record loses data silently. Restarting the actors, because Ray keeps their runtime environment.
+
 from __future__ import annotations
 
 import functools

@@ -14,6 +14,14 @@ The offset does not influence what a source reads. It is the position that the w
 the last poll whose input is committed. A client can therefore write a request, and wait until the offset has passed it.
 """
 
+# Decision: Each file or Kafka partition belongs to one partition of the ledger. Every transaction commits an offset for
+#   the partitions that it changes.
+# Reason: The group then divides the work and fences former owners, as it does for other stages. The figures, the
+#   permissions and the commands also apply unchanged. The servers know nothing about sources.
+# Cost: Every worker lists all files, and a hash divides a few large files unevenly. The first deployment fixes the
+#   number of shards.
+# Rejected: An enumerator that hands out splits, as in Flink. It would be a second coordinator with its own fencing.
+
 from __future__ import annotations
 
 from collections import deque

@@ -1,4 +1,7 @@
-"""The interface between a source's ledger and the system that it reads."""
+"""The interface between a source's ledger and the system that it reads.
+
+A listing, a read or a fetch is discarded if its shard has been released since it began, even if the shard has returned.
+"""
 
 from __future__ import annotations
 

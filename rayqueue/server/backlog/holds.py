@@ -10,6 +10,12 @@ ahead of the committed offsets. These rules keep it:
 * A release is an advance. It also removes a hold whose deployment was never stored.
 """
 
+# Decision: The group coordinator copies a named stage's offsets to the metadata log, at most once per second.
+# Reason: Every replica and uploader loads that log before it serves, and a backup contains it. A hold therefore needs
+#   no further mechanism for failovers, restarts or restores.
+# Cost: A busy stage adds one metadata record per second. Retention deletes nothing while no coordinator is active,
+#   unless the topic has `retention.wait.for.stages=false`.
+
 from __future__ import annotations
 
 import asyncio

@@ -11,6 +11,13 @@ Two things limit a writer:
 The writer does not know which partitions its next records go to, so it gets the room of the fullest one.
 """
 
+# Decision: A worker asks for a number of bytes and records, and starts no work beyond that. The coordinator reads the
+#   readers' committed offsets, and asks the replicas for the sizes and the free space.
+# Reason: A leader that rejected the writes would do so inside a transaction, which blocks the very reader that must
+#   make room. The worker itself may lack the permission to read other groups.
+# Cost: One full partition pauses the writer for all of its targets. The space for the results of later stages is an
+#   estimate, which is too low for a stage that writes much more than it reads to a topic without a size limit.
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence

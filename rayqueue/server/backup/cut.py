@@ -1,4 +1,56 @@
-"""Takes a cut: the committed metadata and the high watermark of every partition at one instant."""
+"""Takes a cut: the committed metadata and the high watermark of every partition at one instant.
+
+The active coordinator takes the cuts, and the replica actors upload the batches::
+
+    coordinator     prepare      hold          T      release        upload     reserve   append   delete
+                       |           |           |         |              |       (Raft)   (store)  garbage
+    replica actor 1  ready      [pin ....... held .......]          objects
+    replica actor 2  ready         [pin .... held ..........]       objects
+
+1. **Prepare.** Every unfenced replica actor confirms that its leaders know their high watermarks. This step is not
+   needed for safety. It keeps a hung process from making the others hold in vain.
+2. **Hold.** Each of these actors stops advancing all of its high watermarks. In the same iteration of its loop, it
+   records the leader epoch and the high watermark of each partition that it leads, and pins the log's segments. Appends
+   and replication continue. The actor ends the hold after a bounded time, whatever happens to the coordinator.
+3. **Read the metadata.** When all actors have responded, the coordinator copies its committed metadata. Call this
+   instant T.
+4. **Release.** Each actor ends its hold, and returns what it has recorded. It returns an error if the hold had ended.
+
+The cut is valid only if all of these conditions hold. Otherwise the coordinator tries again, with a longer limit.
+
+* Every hold has lasted until its release.
+* For each partition in the metadata of T, the leader's process has reported it in the leader epoch of T.
+* Each reported high watermark has reached the offset at which its leader epoch started.
+* After T, a majority has confirmed the coordinator in the same Raft epoch.
+
+There is one exception, so that a stream of new topics cannot prevent all cuts. A partition counts as empty if its
+record has never changed, and its leader's process held without ever having led it.
+
+Why the cut is consistent
+-------------------------
+
+**Each reported high watermark is the committed end of its partition at T.** The hold began before T and ended after T,
+so the reporting leader had committed exactly that much. An earlier leader cannot commit a record that the reporting
+leader lacked at its election, so it cannot have exceeded the start of the epoch. A later leader did not exist at T,
+because a replica leads only after the active coordinator has committed its election. The confirmation by a majority
+shows that no other coordinator had committed anything by T. The argument uses the order of messages, and no clock. It
+assumes clean elections. After an unclean one, the backup lacks the same records as the cluster.
+
+**The cut is therefore the committed state of the whole cluster at T.** Every process acts only on committed state. A
+consumer reads below the high watermark. A coordinator responds, and writes a transaction's markers, after its own
+record is committed. A leader appends a transaction's first batch after the participant is committed. If the cut
+contains an effect, it therefore contains the cause.
+
+**The cluster can continue from that state.** It is what remains if all processes crash at T and every uncommitted
+record is truncated. Ordinary recovery handles that case. A decided transaction has all its records in the cut, because
+its producer waited for them before it requested the commit.
+
+Without the hold, the coordinator could read a target partition first and a group's offsets later. A transaction that
+commits in between would have its offsets in the backup, and its results would be missing.
+
+A write with `acks=1` is acknowledged before it is committed, so a periodic cut can lack it, as a failover can. A
+requested backup and the last backup first wait until such writes are committed.
+"""
 
 from __future__ import annotations
 

@@ -1,7 +1,15 @@
 """Decides which instants of a backup stay, and which objects they need. This module does no I/O.
 
 The two newest instants always stay, and an owner continues only from them. The older ones serve copies.
+
+The coordinator holds only the two newest indexes in memory. A new coordinator reads the older ones between its rounds.
+Until it has read one, it keeps every object up to that instant's number, and releases no tiered file.
 """
+
+# Decision: Older instants serve only copies.
+# Reason: The history of a store then never branches. Without the last instant before its deletion, a topic would return
+#   up to an hour short.
+# Cost: To take a whole cluster back, the operator starts a copy and gives it a new `backup.uri`.
 
 from __future__ import annotations
 

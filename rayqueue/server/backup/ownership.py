@@ -5,6 +5,27 @@ Each entry is written in the same steps, and a crash can end them at any point::
     reserve its number in the metadata -> append it -> record it in the metadata -> delete the garbage
 
 An index can have a million pieces. Whatever visits them runs on a thread, because the loop also serves the heartbeats.
+
+A backup counts when an entry of the `Journal` names it. The entry is written after all of its objects, and its counters
+never go back. An entry has the owner, the two newest backups, the older instants, and the clean mark. A conditional
+write adds the next number, so a former owner cannot commit. The name of an object has the number of the entry that is
+meant to add it. Once entry N exists, an object up to that number is garbage unless entry N needs it.
+
+The coordinator reserves each number in the metadata before it writes the entry. An entry with a higher number or
+another owner therefore proves that the disks are older than the backup. The cluster then stops accepting writes.
+
+A clean end
+-----------
+
+1. The coordinator *seals* the cluster with a metadata record. The leaders then reject all appends and deletions, and
+   the controller rejects the changes of clients.
+2. When all leaders have applied that record and committed their logs, the coordinator takes a backup with the clean
+   mark.
+3. The seal ends only after a further entry without the mark has been written. That happens at the next start, or after
+   a minute if the shutdown was abandoned.
+
+While the newest entry has the mark, no cluster has therefore acknowledged a write that the backup lacks. The exception
+is the operator's override, which changes `backup.uri` on the running, sealed cluster. A start cannot do that.
 """
 
 from __future__ import annotations

@@ -5,6 +5,26 @@ and the leaders upload every range that the remaining ones do not cover.
 
 Logs and pieces count with their plain bytes, on which the work of an upload and of a restore depends. Only the rule
 about sparse objects counts stored bytes.
+
+A *piece* holds the raw batches of a range of offsets. One object holds pieces of many partitions. The plan drops:
+
+* A piece that ends at or below the start of the log, or the end of the tiered history.
+* All pieces after an unclean election or an election by log end, or after the log has become shorter. The partition may
+  have lost records that replaced older ones in a compacted piece.
+* All pieces of a small log of transaction state, each hour and after a restore. A salvage needs that state, so the
+  older instants must not share it.
+* Several small pieces at the end, so that their number stays logarithmic.
+* A piece whose object is missing, or is mostly garbage while the whole store is.
+* All pieces if they are twice as large as the log, because compaction or a queue has freed the records.
+* All pieces after a compaction, at a limited average rate. Each restore would otherwise undo the compaction, and no
+  tombstone would expire.
+* All pieces if a range to upload starts below the tombstone horizon of the log or of the pieces. A record could
+  otherwise outlive its tombstone or its abort marker.
+
+Pieces from different times can be combined for the same reason that a follower can copy a log that is being compacted.
+A gap batch can overlap a neighbouring piece, and the restore shortens or skips the overlapping batches. A log that does
+not start at offset 0 has a snapshot of its producers at exactly its start. A restored log counts as compacted only as
+far as all of its pieces are.
 """
 
 from __future__ import annotations

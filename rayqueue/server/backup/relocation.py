@@ -3,7 +3,19 @@
 The metadata names each tiered directory by an absolute URI. A directory keeps its name when its store is copied or
 moved, so a restore looks for that name below the `remote.storage.uri` of the start. A backup is *moved* if it is not at
 the `backup.uri` in its own metadata. The original may then still be running, and the new cluster cannot fence it.
+
+* The owner of a moved backup must find all of its topics there. It forgets the pending deletions elsewhere.
+  `RestoreRecord` carries the old stores and Iceberg namespaces through all later generations.
+* Two directories are one store if they have the same inode, and two buckets are if a temporary object appears in both.
+  If the node cannot read the old URI, it cannot distinguish another name of that store from a copy.
+* All copies of a bucket have one cluster id, so the first owner reserves a copied store for its `backup.uri`.
+* The older instants keep their old URIs. The owner matches their needs by the names of the directories.
 """
+
+# Decision: If only the backup was copied or moved, a restore that would own tiered topics fails, even with `force`.
+# Reason: A move looks like a copy whose original is unreachable. The copy of a running cluster always needs `force`, so
+#   that argument cannot be the consent to take the original's files.
+# Cost: A cluster that has only a replica of its backup must copy or move its tiered store too.
 
 from __future__ import annotations
 

@@ -1,6 +1,24 @@
 """Chooses a backup, claims its store, and turns it into metadata and logs. The functions block.
 
 `actors.deployment.restore` calls them in the right order and on the right nodes.
+
+A restore takes these steps. A name from a store must never lead out of the directory in which it is used.
+
+1. Each broker's node downloads and checks its pieces. If a running owner deletes one, the restore moves on to the
+   newest backup, and keeps what it has downloaded. Nothing in the store has changed yet. Plain pieces of small batches
+   are compressed on the node's disk.
+2. The restore claims the next generation with an entry. The entry keeps the clean mark, so the restore can be repeated.
+   It raises the *counters* of the epochs and ids by a gap. Each entry carries the counters on, so the gap only has to
+   cover what one owner uses after its last entry.
+3. It fences the journals of the tiered topics, and publishes the cut's files as their newest manifests.
+4. The nodes build the logs. They compress each segment when it closes, and a last segment of 1 MiB or more. They then
+   rename their directories into place. The coordinator's directory is last. Without it, the next start discards the
+   brokers' directories, which are marked until their first use.
+5. The restored cluster starts sealed. Of two clusters that restore at once, only the one with the newest claim can
+   write the entry that ends its seal.
+
+A copy skips steps 2, 3 and 5. A restore of a backup without the mark is a *rollback*, and needs the operator's consent.
+It is recorded like an unclean election of every partition.
 """
 
 from __future__ import annotations

@@ -1,6 +1,23 @@
 """The tiered history of a backup: what must stay in the store, and how a restore takes it. The functions block.
 
 A backup does not copy that history. Its metadata has the number of one manifest for each tiered partition.
+
+* **Retention.** `BackupRecord` has the oldest manifest of each partition in the backups of about the last hour. An
+  uploader keeps that manifest, the later ones and their files. Pointers only advance, so this covers a cut that is
+  under way, and old metadata only keeps more. Without a backup, the limit is the pointer in the same metadata. A
+  deleted topic is marked and loses its table at once, and its objects wait. `OlderInstantsRecord` adds the single
+  manifests of the older instants.
+* **Seals.** A sealed or fenced cluster starts no upload, deletion or Iceberg commit. A shutdown therefore uploads
+  before it seals.
+* **Fencing.** A restore reads the end of a journal, checks its claim, and then appends conditionally. It thus never
+  follows the entry of a later claim. A `RestoreMark` distinguishes its generation from one of `restore_topic`, which no
+  restore of a backup takes away.
+* **Tables.** A `Rewind` in the metadata has the numbers of the undone manifests. The committer overwrites a table that
+  shows one of them, and never appends their files. It replaces a table whose schema was undone, because Iceberg must
+  not reuse a field id.
+* **Copies.** A copy keeps the pointers of its cut, and restores the local pieces behind them. Its logs accept only the
+  markers that end the cut's transactions. A copy whose tiered topics are stored as following their owner keeps
+  following it.
 """
 
 from __future__ import annotations

@@ -10,6 +10,13 @@ A standby keeps its image up to date, so it can take over without reading anythi
 controller is discarded together with all uncommitted changes.
 """
 
+# Decision: Each coordinator is a Raft voter, and the Raft term is the coordinator epoch. A voter is identified by its
+#   id together with its directory's id (KIP-853). Membership changes one voter at a time.
+# Reason: Followers already apply the committed log, so they can take over immediately. A voter that lost its disk
+#   returns with a new identity and cannot vote twice in one term.
+# Cost: Growing from one voter to three passes briefly through two voters, which tolerate no failure.
+# Rejected: Leader leases, because they depend on clocks.
+
 from __future__ import annotations
 
 import logging

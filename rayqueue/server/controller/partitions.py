@@ -25,6 +25,9 @@ log end, and a salvage. Without such an event, a follower keeps its committed re
 them. See `replace_suspect_leader`.
 
 The functions that take a partition return its next record, or `None` if nothing changes. They never modify the state.
+
+A replica actor lists its logs when it registers. A replica without a log is no candidate while another one is in the
+ISR or the ELR. Otherwise it leads only after the logs of all replicas have been compared.
 """
 
 from __future__ import annotations

@@ -8,6 +8,11 @@ letters are a second queue. One entry of the metadata log creates all of them.
 # Reason: A change to `pickle` would let writers run code in the readers. Taking the format from any later handle would
 #   let a tool that reads bytes change it for all workers.
 # Cost: A queue without a stored format needs one command to get one. Another format needs another queue.
+#
+# Decision: A queue is a topic and a share group with the same name.
+# Reason: One leader knows both ends of the queue, so the order, the size and the limit are exact. Replication, locks
+#   and dead letters are those of any topic and share group.
+# Cost: One process limits the rate of a queue. A topic with several partitions and `ShareConsumer` has no such limit.
 
 from __future__ import annotations
 

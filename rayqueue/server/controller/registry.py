@@ -5,6 +5,11 @@ accepts the result only if the inputs of that check are still current. The respo
 connected broker, so that a consumer finds a new id at any of them.
 """
 
+# Decision: Schemas are metadata records like users and ACLs, and not the records of an internal topic.
+# Reason: Every broker already has the metadata, and the controller already orders changes. The registry therefore does
+#   not elect a leader or load a separate log.
+# Cost: Every process keeps all schemas in memory, so their total size has a limit.
+
 from __future__ import annotations
 
 from collections import Counter

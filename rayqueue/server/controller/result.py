@@ -1,4 +1,8 @@
-"""The result that each request handler of the controller returns."""
+"""The result that each request handler of the controller returns.
+
+All consequences of one event go into one metadata entry. Otherwise a new coordinator could see that a process was lost
+but never elect its replacements.
+"""
 
 from __future__ import annotations
 

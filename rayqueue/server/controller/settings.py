@@ -6,6 +6,11 @@ before it handles any request, so no replica ever works with the previous retent
 older version. A coordinator that Ray restarts with its original options therefore cannot undo a later change.
 """
 
+# Decision: The nodes have no settings files. Even ports and certificate paths are in the metadata log.
+# Reason: A start already reads the metadata logs to find the current voters, so the settings are stored in one place. A
+#   copy on each node could be outdated, and a new node would need the cluster-wide values in any case.
+# Cost: A node cannot have its own port or certificate path. A start fails if no metadata log is readable.
+
 from __future__ import annotations
 
 from collections.abc import Mapping

@@ -1,6 +1,8 @@
 """The controller's handlers for topics: creation, deletion, new partitions, settings and schema changes.
 
 Requests come from clients, so every field is validated. An error affects only its own topic.
+
+A schema change names the version to which it applies. A retry could otherwise exchange two names twice.
 """
 
 # Decision: If too few brokers are online, up to half of the replicas of a new internal topic go to fenced brokers.

@@ -19,6 +19,9 @@ and released all revoked partitions.
 
 A group id can also be used by the classic protocol (`classic_group`), but only by one protocol at a time. The offsets
 belong to the group id, so this class also holds the records of the classic protocol.
+
+Every change of a member's assignment raises its member epoch. The coordinator trusts a member's list of owned
+partitions only under the current epoch.
 """
 
 from __future__ import annotations

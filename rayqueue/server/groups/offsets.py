@@ -7,6 +7,8 @@ records that reached a new partition before the group did. The group therefore s
 it first subscribed to a topic name or a pattern. Every other partition is new and is read from its beginning. This one
 rule covers added partitions, topics that are created later or again, and topics that start to match a pattern. The
 stored partitions outlive the members, and expire like an offset.
+
+A member starts a partition only at an offset that no open transaction can still change.
 """
 
 # Decision: A member reports the partitions that matched each topic name and pattern when the application subscribed.

@@ -4,6 +4,11 @@ A stage belongs to the consumer group of its workers. Its supervisor can renew t
 `StageManager` handles the requests. The functions after it are the rules for an entry, and change nothing.
 """
 
+# Decision: A stage has one record in the offsets topic, which the RPC `UpdateStage` changes. The supervisor polls it.
+# Reason: Scaling, stopping and resending then work without Ray, for a stage without a name, and while the supervisor is
+#   down.
+# Cost: These operations take effect after up to a second.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable

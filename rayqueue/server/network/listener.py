@@ -3,6 +3,10 @@
 The *internal* listener serves the cluster's own processes, and the clients on the cluster's network. The *external*
 listener serves only clients. It has its own ports, TLS settings and advertised addresses. A client of
 `rayqueue proxy` belongs to a *proxy* listener, which has no socket and stands for the ports of that proxy.
+
+Only the internal listener accepts the member token, and offers mapped reads. The owner is admitted only on the internal
+listener and the console, and only if the stored `TokenSource` is `NONE`. A tunnel counts as the owner's only if a
+superuser's proxy has checked its client. No socket of a broker or of the console lends its Unix user to a peer.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Sends frames whose batches are in pipes, so that the process copies none of their bytes."""
+"""Sends frames whose batches are in pipes, so that the process copies none of their bytes.
+
+Pipes and sockets refer to the pages of a file, so a later change of those pages reaches the reader. Only committed
+batches may therefore become `PipedBytes`.
+"""
 
 # Decision: The read pool moves a large read of committed batches into pipes with `splice`, which takes references to
 #   the pages of the page cache. The event loop moves those from the pipes to a plaintext socket. If a pipe is not

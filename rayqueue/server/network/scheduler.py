@@ -18,6 +18,15 @@ more partial results in memory. A handler that waits in the long lane keeps the 
 All methods must be called on the process's event loop.
 """
 
+# Decision: One scheduler limits the time that clients get in each iteration of the loop. The server implements its end
+#   of TLS with `ssl.MemoryBIO`, so that handshakes are steps of that scheduler too.
+# Reason: A heartbeat from the loop proves that the process can serve. The event loop's own TLS signs every handshake as
+#   soon as its bytes arrive, and it hides a connection until the handshake is complete.
+# Cost: The scheduler cannot interrupt a step, so handlers must keep their steps short. Fairness is by connection, so a
+#   client with many connections gets more time. Each TLS record passes through Python.
+# Rejected: Heartbeats from another thread, which would hide a stuck loop. A longer session timeout, which would delay
+#   every failover. A limit for each API, which the next API would lack.
+
 from __future__ import annotations
 
 import asyncio

@@ -8,6 +8,14 @@ flushed whatever the setting is:
 * Any topic can hold a part of a transaction. Its commit and its offsets must not outlast that part.
 """
 
+# Decision: `flush.messages` is 1 by default, whereas Kafka flushes nothing. Only plain records can opt out. An unnamed
+#   queue is flushed like any other, because its handles outlast a restart of the cluster.
+# Reason: A shard mixes the state of many topics, and a transaction names its topics only as it writes to them. If only
+#   a part of a transaction were flushed, its commit and its offsets could outlast its other records.
+# Cost: Commits and transactions wait for an fsync, even in a cluster that has opted out. Offsets can outlast their
+#   records, so a consumer checks the leader epoch of its position (KIP-320). That check applies to every topic, because
+#   the setting may have changed since the records were written.
+
 from __future__ import annotations
 
 from rayqueue.common.config.names import INTERNAL_TOPICS

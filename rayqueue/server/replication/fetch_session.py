@@ -14,6 +14,11 @@ Only the read pool removes the columns that a consumer has not selected. Batches
 therefore read from disk even at the tail.
 """
 
+# Decision: A follower subscribes once, and the leader then sends each batch as soon as it is written. All partitions
+#   that two processes share use one connection. In Kafka, followers fetch instead.
+# Reason: A batch costs one message in each direction, and the leader does not wait for the next fetch request.
+# Cost: The protocol needs explicit flow control, and must ignore late messages from replaced connections.
+
 from __future__ import annotations
 
 from abc import ABC, abstractmethod

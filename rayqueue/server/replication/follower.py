@@ -14,6 +14,14 @@ The leader sends plain batches, and the plain log can be twenty times as large a
 outside the ISR therefore closes a segment wherever the leader has, even if the leader's reason was `segment.ms`. It
 also pauses when the compression of its new segments falls behind. A follower in the ISR never pauses, because
 producers wait for it.
+
+A recorded loss explains a truncation of committed records only until the follower has caught up with a later leader.
+The checkpoint stores that epoch. Otherwise one power failure would disable the protection forever.
+
+A follower reports a leader only if that leader has committed nothing after the divergence. Otherwise the two would
+replace each other in turn.
+
+A follower adopts the leader's watermarks even if it cannot append. Otherwise it could not delete records to make room.
 """
 
 from __future__ import annotations

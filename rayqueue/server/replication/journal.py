@@ -9,6 +9,13 @@ or hangs, the journal is *retired* instead. Its file stays for that log, and the
 `storage.journal_file` has the format, and `storage.journal_replay` has the crash rules.
 """
 
+# Decision: Small appends are also copied to a journal, as in BookKeeper. Its fsync acknowledges them, and their
+#   segments are synced later.
+# Reason: The fsyncs of separate files do not combine, with any number of threads. A file that is overwritten also needs
+#   no commit of the file system's metadata.
+# Cost: Small appends are written twice, and a journal takes up to 32 MiB. Damage to it, together with a power failure,
+#   affects all of its logs.
+
 from __future__ import annotations
 
 import asyncio

@@ -9,7 +9,17 @@ copy exists, it deletes nothing and serves what it can.
 Damage that is found in the background makes a replica suspect only if `min.insync.replicas` other replicas are in sync.
 Until the controller has confirmed that, the finding is postponed, and the replica continues to accept writes. The
 metadata lists it as damaged meanwhile, and no other copy of the partition is deleted in favor of that replica.
+
+A suspect replica empties its log only under a leader epoch that is newer than its last acknowledgement. An unclean
+start and a full disk do not make a replica suspect.
 """
+
+# Decision: A suspect replica is copied again from empty.
+# Reason: Repairing single batches needed special cases in recovery, replication, retention and elections, and it still
+#   lost data. One rule is small enough to simulate.
+# Cost: One flipped bit copies a whole partition, and the replica needs space for both copies until it is in sync.
+# Rejected: A separate replica epoch to void the acknowledgements of a suspect replica. Raising the leader epoch has the
+#   same effect with an existing mechanism. It costs the partition's producers one retry.
 
 from __future__ import annotations
 

@@ -4,6 +4,13 @@ The index follows from the headers of the batches in the log. It forgets a trans
 its records, so its size is proportional to the size of the log.
 """
 
+# Decision: For `read_committed`, the leader replaces each aborted batch by one without rows. Only a mapped consumer
+#   receives the ranges of aborted transactions. The ranges are in memory and in the producer snapshots.
+# Reason: Every path that sends records then skips aborted ones by the same rule that it needs for markers. The
+#   conversion for Kafka clients joins batches, so those clients could not filter by producer id.
+# Cost: A read that contains an aborted batch is copied once. Each aborted transaction takes about 200 bytes of memory
+#   in each of its partitions, until retention or compaction has removed its records.
+
 from __future__ import annotations
 
 from collections import deque

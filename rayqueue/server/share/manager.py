@@ -6,7 +6,16 @@ failover. A member keeps its locks across a failover, so a long task does not ru
 
 A native member also keeps its locks if it replaces a closed connection within `group.disconnect.grace.ms`. A Kafka
 client gives up its records with its connection, so its locks end immediately.
+
+The write of the locks starts before the leader reads the records that it locks. After a slow read, the leader writes
+again, because it may have been replaced in the meantime.
 """
+
+# Decision: A share group stores a lock before it delivers the record. Kafka keeps locks only in the leader's memory.
+# Reason: Only a stored lock has the three effects above.
+# Cost: A fetch waits for one replicated write. The leader reads the records in the meantime. Concurrent fetches and
+#   acknowledgements of a partition share that write, and so do the acknowledgements in Kafka's ShareFetch request.
+#   `Queue.get` avoids it, because its acknowledgement is stored before the application sees the item.
 
 from __future__ import annotations
 

@@ -29,7 +29,15 @@ watermark therefore receives a record. Some Kafka clients lose their position af
 
 The cleaner holds the log's lock only to create, swap and remove files. Each time it takes the lock, it checks that the
 log has not been truncated or closed. Other operations therefore never wait for a pass to end.
+
+The order of a pass matters. Removing a tombstone before the records that it deletes would restore them.
 """
+
+# Decision: A compacted batch keeps its header and gains an `offset` column. One empty batch replaces each run of
+#   removed batches within a leader epoch. Keys are compared by a 128-bit hash with a random seed.
+# Reason: Recovery and readers can treat any gap as damage, and a compacted segment remains a plain Arrow stream. Hashes
+#   can be computed for a whole column at once.
+# Cost: Compaction does not merge small batches, so a log of single-record batches compacts slowly.
 
 from __future__ import annotations
 

@@ -10,6 +10,17 @@ It keeps its logical bytes, and `SegmentFile` hides its form from every reader. 
    get their names, the directory is synced, and the plain files are removed.
 
 The second step holds no lock, so no other operation waits for it.
+
+No operation makes a whole compressed log plain. The cleaner, a salvage, a restore and a new follower compress as they
+go. The exception is a new follower of a topic with `segment.compression=none`.
+
+A segment stays plain in these cases:
+
+* It is active, or it has records that are not committed.
+* Its batches are larger than 32 KiB on average, or one of them is larger than 64 MiB.
+* It would shrink by less than half, or its data fits into one block of 4 KiB.
+* Retention will delete it within a minute, and the disk is not low.
+* The topic has `segment.compression=none`. The cleaner and a restore still compress what was compressed before.
 """
 
 # Decision: Each replica compresses whole closed segments in the background, and keeps their logical bytes.

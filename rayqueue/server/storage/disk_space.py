@@ -13,6 +13,8 @@ As a disk fills up, writers stop in this order. The figures are the free space a
     1.5     A leader rejects the writes to a partition in which a stage holds records beyond the retention.
     1.25    A follower stops copying such a partition. On equal disks, the leader has stopped it before.
     1       All user topics reject writes.
+
+A transaction's marker may use the reserve. Otherwise a full disk would keep the transaction open.
 """
 
 # Decision: Appends to user topics stop before the disk is full. A replica frees a partly deleted segment by copying the

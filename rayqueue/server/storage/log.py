@@ -46,6 +46,9 @@ Threads
 The event loop calls `append`, `write_index` and `roll_if_due`. Unless a write fails, they neither truncate nor
 preallocate a file, because both wait for a running fsync. Reads run on any thread and take no lock. All other methods
 can block, and run on the disk pool. The caller must not append during `truncate`, `reset`, `close` or `abort`.
+
+An append publishes the data, the index entry, the segment size and the log end in that order. The index file is written
+after the sends, except that it must precede the high watermark for a mapped consumer.
 """
 
 # Decision: A replica creates a marker when it opens a new log, although the log has no directory until its first
@@ -60,6 +63,10 @@ can block, and run on the disk pool. The caller must not append during `truncate
 #   needs.
 # Cost: The system call for a large write takes about a quarter more CPU time. Creating the files of a new segment is
 #   still done on the loop, and can occasionally wait for the disk.
+#
+# Decision: The loop writes batches to the page cache itself. Only fsyncs go to a thread.
+# Reason: A write takes a few microseconds, which is much less than a switch between threads.
+# Cost: A write that hangs stops all partitions of the process. The missed heartbeats then move them to other brokers.
 
 from __future__ import annotations
 

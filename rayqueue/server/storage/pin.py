@@ -2,6 +2,11 @@
 
 A pin delays no deletion. Before the log removes or replaces the files of a pinned segment, the pin opens them. Their
 space is freed when the pin ends or the process exits.
+
+Deletions after a backup's cut depend on commits after it. For example, compaction removes an offset after a newer one.
+The backup lacks the newer record, so it needs the older one. The pin is therefore the list of the log's segments at the
+start of the cut's hold. Records that were deleted after that moment return with a restore. A truncation ends the pin,
+and so does a disk that is almost full.
 """
 
 # Decision: Retention, compaction and deletions run during an upload. The upload reads removed segments through open

@@ -13,6 +13,15 @@ has compared it with the present log. It is then either deleted, or *kept* until
 # Decision: The name of the directory records that a quarantine is kept.
 # Reason: A rename needs no free space, and it survives a restart and a reassignment.
 # Cost: The name holds only the first offset that the log lacks.
+#
+# Decision: After an event that can lose committed records, a replica sets aside the records that the leader lacks, and
+#   then follows that leader. The status reports them until the operator removes them. An unclean election is such an
+#   event too.
+# Reason: The new leader may already have assigned the same offsets again, so no automatic merge is correct. Stopping
+#   the partition instead would turn a loss of some records into an outage.
+# Cost: A replica cannot always tell whether a record was acknowledged, so it sometimes keeps records that were not. A
+#   replica that was reassigned while it was down has no log to compare with. Nor has a replica that returns behind the
+#   leader's start. Both keep their whole logs if the metadata has recorded a loss since.
 
 from __future__ import annotations
 

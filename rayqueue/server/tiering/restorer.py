@@ -3,6 +3,9 @@
 A read-only topic has pointers to its owner's manifests, and an empty local log. This cluster never writes or deletes an
 object in its directory. It reads the newest manifests in each `remote.upload.interval.ms`, and also whenever a reader
 misses an object that the owner has deleted.
+
+A restore raises the next producer id above those in the files, and every process discards the block of ids that it
+holds.
 """
 
 # Decision: A read-only topic takes over each newer manifest, including its new records.

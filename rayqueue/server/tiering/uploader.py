@@ -11,6 +11,8 @@ An uploader lives for one leader epoch. It starts from the newest manifest in th
 * A manifest of an earlier epoch counts only if the metadata points to it. The controller can no longer commit another
   one, and after an unclean election it may have records that the log has lost. The uploader then continues from the
   committed manifest, with the next free number.
+
+The store has only records below the last stable offset, without markers and aborted records.
 """
 
 from __future__ import annotations

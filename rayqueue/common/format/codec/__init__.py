@@ -13,7 +13,18 @@ compiler, and documents the functions. Processes with and without the extension 
 
 The environment variable `RAYQUEUE_CODEC` selects an implementation. It is `plain`, or `compiled` to fail without the
 extension. By default, a process uses the extension if it can load it.
+
+The extension treats all input as hostile, including a caller's table, and compares each offset with the real size of
+its buffer. Its includes share one namespace. The header of each `.pxi` file lists the names that it uses from the
+earlier includes, and `tests/common/codec/test_sources.py` prints the right list if a header is outdated.
 """
+
+# Decision: One optional Cython extension has the loops over the bytes of each record.
+# Reason: Kafka's records have variable lengths, so a reader must visit them one by one. A conversion with NumPy has a
+#   fixed cost of almost a millisecond, which small batches cannot repay. The Python code keeps a compiler optional, and
+#   the tests and the fuzzer compare the extension with it.
+# Cost: A change must be made on both sides, and wheels depend on the platform. A mistake in the extension can corrupt
+#   memory. A server without the extension serves Kafka clients slowly.
 
 from __future__ import annotations
 

@@ -11,6 +11,12 @@ field, which has the extension's storage type and carries the extension's name a
 Source: the Arrow columnar format ("Extension types" and "Canonical extension types").
 """
 
+# Decision: The log stores only storage types, and only consumers convert back. The leader checks the shapes of tensors.
+# Reason: Ray unpickles Python objects whenever a value is accessed. It also unpickles tensor metadata if
+#   `RAY_DATA_AUTOLOAD_CLOUDPICKLE_TENSOR_METADATA` is set, and its tensors read memory by their shape, not by their
+#   length.
+# Cost: Other Arrow libraries see only the storage types in a segment. A consumer encodes dictionaries again.
+
 from __future__ import annotations
 
 import json

@@ -38,6 +38,17 @@ snapshot of the Iceberg table nor a backup of the cluster needs it.
 Source: the transaction log of Delta Lake, and the metadata files of Apache Iceberg.
 """
 
+# Decision: Manifests are numbered objects.
+# Reason: Tiering then needs only "create if absent", which a directory also has. The store has each manifest before the
+#   cluster relies on it, so there is no separate step that publishes a pointer. The numbers also identify orphans
+#   without a clock.
+# Cost: Each commit writes a partition's whole list of files, and lists its manifests twice.
+#
+# Decision: The directory of a tiered topic has no offsets of groups.
+# Reason: Offsets are useful only together with the results, ledgers and transactions of the same instant, which the
+#   backup has.
+# Cost: After `restore_topic`, the user must choose where each group continues.
+
 from __future__ import annotations
 
 import contextlib

@@ -4,6 +4,14 @@ A Kafka client expects one address for each broker id, but a rayqueue broker is 
 is therefore a Kafka node, so that clients send records directly to the process that leads the partition.
 """
 
+# Decision: Kafka clients see every replica actor as a broker. Its id is derived from its broker and its slot, so it
+#   needs no storage and survives the takeover by a standby. The node that leads a group's partition of
+#   `__consumer_offsets` acts as the group's coordinator, and forwards the requests to the `GroupCoordinator`.
+# Reason: A Kafka client knows one address for each broker id. With one node per broker, every record would pass through
+#   a proxy process. Group coordinators are not nodes, because librdkafka drops a coordinator that the metadata does not
+#   list, and tools would count every listed process as a place for replicas.
+# Cost: Kafka's tools show more brokers than the cluster has. A group request takes one more local round trip.
+
 from __future__ import annotations
 
 import enum

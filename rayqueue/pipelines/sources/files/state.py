@@ -17,6 +17,11 @@ long as the listings report it.
 With `track_changes`, the absence of a file that has a record is another version. It settles and waits like any other,
 and its read writes the tombstone. Without a witness, the file becomes missing instead. It then stays so until it
 returns or a user decides, because a later witness may be a new file in an empty mount point.
+
+The version of a file in an entry comes only from a listing, and the listings of a worker follow each other. An old
+listing can therefore never make a file look changed. A listing changes no position. With `track_changes`, an entry has
+a digest exactly if the target has a record of its file. A retry request applies once, and a failed row stays in the
+entry until the target has it.
 """
 
 # Decision: The source does not read the complete lines of a recent file that ends within a line.

@@ -1,4 +1,7 @@
-"""Lists and reads the files of a source, in a directory or in an object store. It never changes them."""
+"""Lists and reads the files of a source, in a directory or in an object store. It never changes them.
+
+Without `follow_links`, both the listing and each opened file are checked to be inside the directory.
+"""
 
 from __future__ import annotations
 

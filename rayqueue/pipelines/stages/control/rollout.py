@@ -24,6 +24,14 @@ monotonic and in seconds.
 # Decision: The previous version is its own supervisor, which stays alive. The new supervisor gets no copy of it.
 # Reason: Ray keeps the runtime environment of a job and the objects in the arguments only while an actor uses them.
 # Cost: A stage that has been deployed again has one more idle process, and two during a trial.
+#
+# Decision: A new deployment proves its class before it replaces the old one, and its calls afterwards.
+# Reason: A broken model must not end a working one. The replacement continues without the script, which may have
+#   returned with a warning or may have died. The two versions never process records at the same time, so their results
+#   are not mixed, and no record is called only as a test.
+# Cost: The other new workers load their models only after the first one, and a fallback loads the previous model again.
+#   Ray does not make a stage's name unique, so `map_topic` checks the names before and after it creates the supervisor.
+#   Two simultaneous deployments of one name with different groups can both be rejected.
 
 from __future__ import annotations
 

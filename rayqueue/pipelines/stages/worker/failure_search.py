@@ -8,6 +8,13 @@ has failed alone with the same error again. Until then it is a *suspect*, and la
 succeeds, the worker asks the stage's `FailurePolicy` for a verdict.
 """
 
+# Decision: A record with an unknown error is blamed only around a success.
+# Reason: No list of exception classes covers CUDA, model servers and database sessions. A failure followed by a success
+#   proves nothing, because every outage ends that way. Only the supervisor outlives a process and sees all workers.
+# Cost: A bad last record loads the model again, unless a process has survived that error before. A record that breaks
+#   its process costs about three loads. More than ten bad records at the end of the input look like an outage, and so
+#   do several hundred in a row. A service that fails at random can still cause letters.
+
 from __future__ import annotations
 
 import itertools

@@ -14,7 +14,16 @@ These rules make the results exact:
 * A commit with an unknown outcome is never repeated. The worker ends, and its successor reads the stored positions.
 * A revoked lane is released only after the last commit that contains it has ended.
 * After the loss of a lane, all work that is not committed is discarded, and the input is rewound.
+
+A worker holds its results in memory, and opens a transaction only to commit them. A peer that runs a call for the owner
+of a partition writes nothing. It returns the results, and the owner commits them.
 """
+
+# Decision: One deterministic class receives events and returns actions. Four threads perform them. The records come
+#   from a `StageInput` in numbered lanes, and that input adds its positions to the worker's transaction.
+# Reason: The simulator runs the decisions that make the results exact. A slow commit or read does not delay the next
+#   call. A source needs only another input.
+# Cost: Each batch passes between threads four times.
 
 from __future__ import annotations
 

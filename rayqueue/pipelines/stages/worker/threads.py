@@ -3,6 +3,9 @@
 The thread of `run` is the only one that touches the state machine. One further thread reads the input, one writes the
 transactions, one asks for room, and one runs the function. Each passes its events through a queue. The
 successes of a `CallSeries` are the exception, because they must not wake the loop.
+
+The group checks the ownership of a partition only at a commit, so it accepts a partition that has gone and come back.
+The input therefore stays in its rebalance callback until no commit for the old ownership can follow.
 """
 
 from __future__ import annotations
