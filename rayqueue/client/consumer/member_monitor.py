@@ -9,6 +9,9 @@ rules that applies decides:
 2. The application has finished a revoked partition, and has no callback. The member releases it (`hand_over`).
 3. A job holds records of a revoked partition. The member keeps it, because the next owner would repeat the whole job.
 4. The last poll was more than `max.poll.interval.ms` ago. The member leaves.
+
+A stage's worker never gives up a partition between two polls because another member is waiting. Its records are in
+calls that the consumer does not know.
 """
 
 from __future__ import annotations

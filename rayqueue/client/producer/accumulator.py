@@ -18,6 +18,8 @@ finalizer can add records while the same thread is elsewhere in this module. Add
 `produce` appends to the `RecordBuffer` of an open batch without the lock, which would cost much of its throughput. The
 sender first closes the batch, and then seals the buffer. A sealed buffer declines a record, and `produce` then starts a
 new batch under the lock. `produce_batch` adds a small table to the same batch, under the lock.
+
+A producer holds each record in one form, apart from the batches that it has encoded for sending.
 """
 
 # Decision: `produce` appends to one open batch for each topic. The sender hashes all keys in one call and then splits

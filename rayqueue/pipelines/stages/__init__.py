@@ -14,4 +14,7 @@ Each part imports only those below it:
     code/             the user's modules that travel with a deployment, and the digest of its code
 
 The remaining modules have the values and the helpers that several parts share.
+
+Exactly-once processing depends only on the workers' transactions and on the group. The entry decides which deployment
+runs, but two deployments that overlap repeat no result.
 """

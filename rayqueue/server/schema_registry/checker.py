@@ -3,9 +3,6 @@
 The libraries hold the GIL, and a hostile schema can make them recurse, loop or allocate without bounds. The process has
 limits for its time and memory, and is replaced after it has exceeded one. It starts with the first check, and exits
 when it has been idle for a while. Each message on its pipes is a size and a MessagePack struct.
-
-The normal form of a schema must not change between releases, because its hash is stored. For Protobuf, it is printed
-from the declared descriptor, although the registry stores the repaired one.
 """
 
 # Decision: A broker starts a process for the checks when it needs one. Only that process and the clients that decode
