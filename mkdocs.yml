@@ -131,8 +131,5 @@ nav:
       - development/architecture.md
       - development/invariants.md
       - development/protocol.md
-      - development/storage-format.md
-      - development/backup.md
       - development/testing.md
       - development/benchmarks.md
-      - development/decisions.md

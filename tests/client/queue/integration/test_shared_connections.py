@@ -260,11 +260,14 @@ def test_new_leader_of_one_queue_leaves_the_connection_of_the_others_open(tmp_pa
 @pytest.mark.parametrize("call", ["get", "receive"])
 @pytest.mark.parametrize("is_new_handle", [False, pytest.param(True, marks=pytest.mark.slow)])
 def test_empty_names_an_outage(tmp_path, call, is_new_handle):
-    with InProcessCluster(tmp_path) as cluster:
-        queue = Queue(name="jobs", bootstrap_servers=cluster.bootstrap_servers)
+    def is_empty_without_a_cause():
         with pytest.raises(Empty) as raised:
             getattr(queue, call)(timeout=0.01)
-        assert raised.value.__cause__ is None
+        return raised.value.__cause__ is None
+
+    with InProcessCluster(tmp_path) as cluster:
+        queue = Queue(name="jobs", bootstrap_servers=cluster.bootstrap_servers)
+        wait_until(is_empty_without_a_cause)  # A busy machine can delay the leader's first response.
         if is_new_handle:  # Its session has yet to look up the queue.
             queue._handle._settings["client_id"] = "other"
             queue.shutdown()

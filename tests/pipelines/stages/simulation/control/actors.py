@@ -144,7 +144,7 @@ class Ray:
             supervisor: {"time": clock, "find_first_offsets": lambda _: FirstOffsets({})},
             pool: {
                 "time": clock,
-                "current_time": lambda: f"{now_s():.0f} s",
+                "wall_ms": lambda: int(now_s() * 1000),
                 "_Worker": lambda *args: worker_view(*args, requested_s=now_s(), starting_since_s=now_s()),
             },
             deployment: {
