@@ -25,6 +25,8 @@ from rayqueue.actors.deployment.portable import Portable
 from rayqueue.actors.runtime.process import setting_up_process
 from rayqueue.client.network import local_brokers
 from rayqueue.common.metadata.voter import Voter
+from rayqueue.common.protocol.api import RELEASES_WITHOUT_HANDSHAKE
+from rayqueue.common.protocol.features import outdated_client_error
 from rayqueue.common.protocol.health import ProcessReport
 from rayqueue.common.protocol.tiering import MissingUpload
 from rayqueue.common.ray import private
@@ -136,8 +138,13 @@ class Coordinator(_RayActor):
     def introduce(self, addresses: dict[int, Address]) -> None:
         self._server.introduce(addresses)
 
-    def overview(self) -> ClusterOverview | str:
-        """Returns the overview, or the reason why there is none. Ray would log an exception from every standby."""
+    def overview(self, release: str | None = None) -> ClusterOverview | str:
+        """Returns the overview, or the reason why there is none. Ray would log an exception from every standby.
+
+        A caller that does not name its release is refused, as in the handshake. It could not read the result.
+        """
+        if release is None:
+            return str(outdated_client_error(RELEASES_WITHOUT_HANDSHAKE))
         try:
             return self._server.overview()
         except (BrokerNotAvailable, RequestTimeout) as error:

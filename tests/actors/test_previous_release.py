@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 from collections.abc import Container, Iterator
 from functools import partial
@@ -79,9 +80,8 @@ def test_work_of_the_previous_release_continues_from_its_directory_and_from_its_
     settings = [f"--config={name}={value}" for name, value in (SMALL | {"backup.uri": backup}).items()]
     old.command("start", "--name", NAME, "--brokers", 1, "--data-dir", data_dir, *settings)
     old.python(application.__file__, NAME, files, old.directory)
-    coordinator = named_actors.find(f"{NAME}/coordinator-0")
-    overview = named_actors.result(named_actors.invoke(coordinator, "overview"), "overview", application.TIMEOUT_S)
-    assert_running_cluster_is_refused(data_dir, overview.bootstrap_servers)
+    servers = json.loads(old.command("status", "--name", NAME, "--json"))["bootstrap_servers"]
+    assert_running_cluster_is_refused(data_dir, servers)
     old.command("shutdown", "--name", NAME)
     last_backup = shutil.copytree(backup, tmp_path / "last-backup")
 

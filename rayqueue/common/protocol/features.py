@@ -69,4 +69,12 @@ def outdated_cluster_error(version: str) -> UnsupportedVersion:
     )
 
 
+def outdated_client_error(version: str) -> UnsupportedVersion:
+    """Returns the error for a client whose release is too old for the cluster of this process."""
+    return UnsupportedVersion(
+        f"The cluster runs rayqueue {__version__}, which does not work with the rayqueue {version} of this process. "
+        f"Install rayqueue=={__version__} here, and restart the program or deploy the stage again."
+    )
+
+
 THIS_RELEASE = Release(__version__, min_level=6, max_level=6)

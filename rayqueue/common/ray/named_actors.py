@@ -16,11 +16,13 @@ from typing import Any, NamedTuple
 import ray
 import ray.exceptions
 
+from rayqueue.common.protocol.api import RELEASES_WITHOUT_HANDSHAKE
 from rayqueue.common.protocol.features import outdated_cluster_error
 from rayqueue.common.ray import private
 from rayqueue.common.ray.ray_client import on_cluster
 from rayqueue.common.util.commands import DEFAULT_CLUSTER, advised, name_argument
 from rayqueue.common.util.error_text import first_line
+from rayqueue.common.util.version import __version__
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
@@ -218,6 +220,8 @@ def _translating_errors(method: str) -> Iterator[None]:
 
 def check_release(report: Any) -> None:
     """Raises `UnsupportedVersion` if the `ProcessReport` of an actor has a release that is too old for this process."""
+    if report is None:  # `Portable` has found none of the actor's classes in this release.
+        raise outdated_cluster_error(RELEASES_WITHOUT_HANDSHAKE)
     if report.release is not None and report.release.is_outdated:
         raise outdated_cluster_error(report.release.version)
 
@@ -248,7 +252,7 @@ def first_overview(coordinators: list[Any], timeout_s: float) -> Any:
             reason = response
         elif done[0] in reporters:
             check_release(response)
-            pending.append(invoke(reporters[done[0]], "overview"))
+            pending.append(invoke(reporters[done[0]], "overview", __version__))
         else:
             return response
     raise BrokerNotAvailable(reason)

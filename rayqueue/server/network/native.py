@@ -34,10 +34,10 @@ from rayqueue.common.protocol.api import (
     Response,
     malformed,
 )
+from rayqueue.common.protocol.features import outdated_client_error
 from rayqueue.common.protocol.metrics import Histogram
 from rayqueue.common.security.sasl import SaslServer
 from rayqueue.common.security.token_proof import Purpose
-from rayqueue.common.util.version import __version__
 from rayqueue.errors import (
     AuthenticationError,
     BrokerNotAvailable,
@@ -114,11 +114,7 @@ class NativeSession:
         api, callback = self._server.handlers.get(key, (None, None))
         if api is None or callback is None or not api.min_version <= version <= api.max_version:
             if api is HANDSHAKE and version < HANDSHAKE.min_version:
-                raise UnsupportedVersion(
-                    f"The cluster runs rayqueue {__version__}, which does not work with the rayqueue "
-                    f"{RELEASES_WITHOUT_HANDSHAKE} of this process. Install rayqueue=={__version__} here, and restart "
-                    "the program or deploy the stage again."
-                )
+                raise outdated_client_error(RELEASES_WITHOUT_HANDSHAKE)
             raise UnsupportedVersion(
                 f"This {self._server.identity.role} does not support version {version} of API {key}. Check the "
                 "address, and upgrade the side that runs the older rayqueue release."

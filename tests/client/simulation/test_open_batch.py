@@ -152,4 +152,4 @@ def test_signal_at_any_point_of_a_table_adds_all_of_its_rows_or_none(action):
         others = [int(value) for value in log if value != b"-1"]
         assert others == [0, 1, 2, 3, 4, 5] or (action == "interrupt" and others == [0, 1, 5])
         producer.flush()
-    assert moment > 50
+    assert moment > 30

@@ -278,7 +278,7 @@ def test_flood_of_denials_does_not_hide_a_change(caplog: pytest.LogCaptureFixtur
 
     asyncio.run(main())
     assert len(caplog.records) <= audit.MAX_BURST + 1
-    assert caplog.records[-1].getMessage() == "event=change address=address user='ana' two?lines"
+    assert caplog.records[-1].getMessage() == r"event=change address=address user='ana' two\nlines"
 
 
 def test_flood_of_changes_does_not_hide_the_change_of_another_user(caplog: pytest.LogCaptureFixture):
