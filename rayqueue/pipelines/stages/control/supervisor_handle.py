@@ -138,7 +138,8 @@ class SupervisorHandle:
 
     def call(self, kind: str, response_timeout_s: float = RESPONSE_TIMEOUT_S, /, **arguments: Any) -> Any:
         """Sends a message, and returns the response."""
-        return _result(self._actor.handle.remote(message(kind, **arguments)), response_timeout_s)
+        # If this release cannot load the actor's class, Ray gives the handle methods that take only keywords.
+        return _result(self._actor.handle.remote(message=message(kind, **arguments)), response_timeout_s)
 
 
 @on_cluster
