@@ -157,8 +157,8 @@ def pytest_runtest_call() -> None:
 
 @functools.cache
 def needs_ray(path: Path) -> bool:
-    """Returns whether a test file uses the shared Ray instance."""
-    return re.search(r"\b(ray_connection|ray_address)\b", path.read_text()) is not None
+    """Returns whether a test file uses the shared Ray instance, or starts one that a concurrent test would join."""
+    return re.search(r"\b(ray_connection|ray_address|cluster_utils)\b", path.read_text()) is not None
 
 
 def forks(path: Path) -> bool:

@@ -33,7 +33,7 @@ SMALL = {
 WITH_HIDDEN_PACKAGES = """
 import runpy, sys
 
-LIGHT = {"rayqueue", "pyarrow", "numpy", "msgspec", "google_crc32c"}
+LIGHT = {"rayqueue", "pyarrow", "numpy", "msgspec", "google_crc32c", "humanize", "packaging"}
 LIGHT |= {"click", "rich", "markdown_it", "mdurl", "pygments"}
 
 class Hider:
