@@ -30,6 +30,7 @@ from rayqueue.common.health.status import PartitionStatus, ProcessStatus, TopicS
 from rayqueue.common.metadata.placement_counts import topic_kind
 from rayqueue.common.protocol.controller import DrainReason, PartitionInfo
 from rayqueue.common.ray import lookup, named_actors, private, ray_session
+from rayqueue.common.ray.plain_data import from_plain
 from rayqueue.common.ray.ray_session import Needs
 from rayqueue.common.util.commands import DEFAULT_CLUSTER, advised, name_argument
 from rayqueue.common.util.forks import has_inherited_ray_connection, is_ray_initialized
@@ -167,7 +168,7 @@ class Cluster:
         if is_ray_initialized() or not ray_session.other_programs():
             return False
         try:
-            overview: ClusterOverview = lookup.overview(self.name)
+            overview = from_plain(lookup.overview(self.name), ClusterOverview)
         except ClusterNotRunning:
             return False
         return overview.metadata.cluster_id != self.cluster_id
@@ -509,7 +510,7 @@ def _find_in_other_program(name: str, data_dir: str | None = None) -> Cluster | 
         return None
     for address, pid in programs.items():
         try:
-            overview: ClusterOverview = discovery.ask_in_subprocess(name, address, "main_for_overview")
+            overview = from_plain(discovery.ask_in_subprocess(name, address, "main_for_overview"), ClusterOverview)
         except UnsupportedVersion:  # That program has the cluster, although this one cannot use it.
             raise
         except RayQueueError as error:

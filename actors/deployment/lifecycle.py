@@ -21,7 +21,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any
 
-from rayqueue.actors.deployment import final_uploads, local_ray, nodes, ray_actors
+from rayqueue.actors.deployment import final_uploads, local_ray, node_tasks, nodes, ray_actors
 from rayqueue.actors.deployment.jobs import in_clean_job
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.ray_actors import REPORT_TIMEOUT_S
@@ -35,6 +35,7 @@ from rayqueue.common.protocol.health import ProcessReport
 from rayqueue.common.protocol.tiering import MissingUpload
 from rayqueue.common.ray import named_actors
 from rayqueue.common.ray.named_actors import ActorName, WaitingStart
+from rayqueue.common.ray.plain_data import from_plain
 from rayqueue.common.ray.private import uses_ray_client
 from rayqueue.common.ray.ray_client import on_cluster
 from rayqueue.common.util.commands import advised
@@ -89,7 +90,7 @@ def cluster_names() -> list[str]:
 
 def overview(name: str, timeout_s: float = named_actors.CALL_TIMEOUT_S) -> ClusterOverview:
     """Returns the active coordinator's overview, with its type. Raises the errors of `named_actors.overview`."""
-    return named_actors.overview(name, timeout_s)
+    return from_plain(named_actors.overview(name, timeout_s), ClusterOverview)
 
 
 @on_cluster
@@ -107,8 +108,7 @@ def inspect_nodes(name: str) -> tuple[list[NodeReport], set[str]]:
 def check_releases(name: str) -> None:
     """Raises `UnsupportedVersion` if a coordinator or a broker of the cluster runs a release that is too old."""
     members = named_actors.find_all(name, "coordinator") | named_actors.find_all(name, "broker")
-    for report in ray_actors.reports(members).values():
-        named_actors.check_release(report)
+    ray_actors.reports(members)  # Each response names its release.
 
 
 def running_options(name: str) -> CoordinatorOptions | None:
@@ -801,6 +801,6 @@ def _find_survivor(data_dir: str) -> Callable[[bool], QuorumRecovery]:
 
     def recover(dry_run: bool) -> QuorumRecovery:
         arguments = node.data_dir, survivor.voter, brokers, dry_run
-        return nodes.call_on_node(node, python_path, coordinator_directory.recover_quorum, *arguments)
+        return node_tasks.call_on_node(node, python_path, coordinator_directory.recover_quorum, *arguments)
 
     return recover

@@ -1,17 +1,16 @@
 """Inspects the nodes of the Ray cluster with one small task per node.
 
 The tasks are nested functions, so Ray pickles them by value. A node that lacks rayqueue can therefore report that.
-A node may have a neighbouring release, so `tests/formats` keeps the names of the functions that the tasks import.
+A node may have a neighbouring release, so a task imports nothing of rayqueue but `node_tasks.run`.
 """
 
 from __future__ import annotations
 
 import dataclasses
-import errno
 import logging
 import os
 import uuid
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import pairwise
@@ -20,15 +19,15 @@ from typing import Any
 
 import ray
 import ray.exceptions
-from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 import rayqueue
-from rayqueue.actors.deployment.portable import Portable
+from rayqueue.actors.deployment import node_tasks
+from rayqueue.actors.deployment.node_tasks import LOCK_ADVICE, call_on_node, run_on_node
 from rayqueue.common.config.broker import BrokerConfig
 from rayqueue.common.config.listeners import WILDCARD_HOSTS, value_for_node
 from rayqueue.common.metadata.voter import Voter
 from rayqueue.common.protocol.features import THIS_RELEASE, Release
-from rayqueue.common.ray import environments, named_actors, private
+from rayqueue.common.ray import environments, private
 from rayqueue.common.ray.environments import HEAD_RESOURCE
 from rayqueue.common.util.error_text import first_line
 from rayqueue.errors import (
@@ -46,12 +45,8 @@ from rayqueue.server.storage.data_files import CLUSTER_FILE, UNUSED_FILE
 
 log = logging.getLogger("rayqueue.cluster")
 
-PROBE_TIMEOUT_S = 60.0
-
 # The packages that the servers import, apart from Ray.
 SERVER_PACKAGES = ("rayqueue", "google_crc32c", "msgspec", "numpy", "pyarrow")
-
-_LOCK_ADVICE = "Use local disks, or mount NFS without nolock and local_lock, or Lustre with flock."
 
 # The variable with which Ray finds the file of each setting.
 _RAY_TLS_FILES = {
@@ -151,32 +146,6 @@ def package_path() -> str:
     return os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
 
 
-def runtime_env(python_path: str, variables: Mapping[str, str] | None = None) -> dict[str, Any] | None:
-    """Returns a Ray runtime environment with the variables, in which `python_path` is searched first if it is set."""
-    env_vars = dict(variables or {})
-    if python_path:
-        inherited = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-        env_vars["PYTHONPATH"] = os.pathsep.join(dict.fromkeys([python_path, *inherited]))
-    return {"env_vars": env_vars} if env_vars else None
-
-
-def run_on_node(node_id: str, python_path: str, function: Callable[..., Any], *args: Any) -> Any:
-    """Runs a function as a task on one node, and returns the reference to its result."""
-    remote: Any = ray.remote(num_cpus=0, max_retries=0)(function)
-    strategy = NodeAffinitySchedulingStrategy(node_id, soft=False)
-    return remote.options(scheduling_strategy=strategy, runtime_env=runtime_env(python_path)).remote(*args)
-
-
-def call_on_node(node: NodeReport, python_path: str, function: Callable[..., Any], *args: Any) -> Any:
-    """Calls the node's own version of a function, and returns its result. Raises the errors of an actor call."""
-
-    def call(function: Callable[..., Any], *args: Any) -> Portable:
-        return Portable(function(*args))
-
-    task = run_on_node(node.node_id, python_path, call, function, *map(Portable, args))
-    return named_actors.result(task, f"{function.__name__} on node {node}", PROBE_TIMEOUT_S)
-
-
 def finished(tasks: dict[str, Any], timeout_s: float) -> list[str]:
     """Waits for tasks until all have finished or the time is up, and returns the keys of the finished ones."""
     if not tasks:
@@ -250,7 +219,6 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
     locked = None if caller is None else (caller.coordinator_id, caller.directory_id)
 
     def probe_node(data_dir: str, ray_cpus: float) -> dict[str, Any]:
-        import contextlib
         import importlib
         import json
         import os
@@ -294,34 +262,11 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
             result["package_path"] = os.path.dirname(os.path.dirname(os.path.abspath(rayqueue.__file__)))
             for package in SERVER_PACKAGES:
                 importlib.import_module(package)
-            from rayqueue.actors.runtime.cpus import usable_cpus
-            from rayqueue.common.protocol.features import THIS_RELEASE
-            from rayqueue.common.util.dependencies import find_problems_of_node
-            from rayqueue.errors import UnsupportedVersion
-            from rayqueue.server.storage.data_files import (
-                CLIENT_TOKEN_FILE,
-                MEMBER_TOKEN_FILE,
-                check_data_dir,
-                read_token,
-            )
+            from rayqueue.actors.deployment.node_tasks import run
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
-        # The caller holds this lock. If this node gets it too, two processes could write the same log.
-        if locked and locked in coordinators.items():
-            from rayqueue.common.util.file_locks import FileLock
-
-            with contextlib.suppress(FileNotFoundError), FileLock(root / f"coordinator-{locked[0]}" / "lock") as lock:
-                if lock.try_acquire():
-                    raise ValueError(f"It is a copy, or the locks of another node do not apply to it. {_LOCK_ADVICE}")
-        result["levels"] = THIS_RELEASE.min_level, THIS_RELEASE.max_level
-        result["usable_cpus"] = usable_cpus(ray_cpus)
-        result["missing_dependencies"] = find_problems_of_node()
-        try:
-            check_data_dir(root)
-        except UnsupportedVersion as error:
-            return {**result, "unsupported": str(error)}
-        tokens = {"token": read_token(root / CLIENT_TOKEN_FILE), "member_token": read_token(root / MEMBER_TOKEN_FILE)}
-        return {**result, **tokens}
+        locked_id = locked[0] if locked and locked in coordinators.items() else None
+        return result | run("inspect_installation", str(root), ray_cpus, locked_id)
 
     return run_on_node(node.node_id, python_path, probe_node, data_dir, node.ray_cpus)
 
@@ -372,7 +317,7 @@ def probe_all(data_dir: str) -> tuple[list[NodeReport], str]:
     def probe(python_path: str) -> list[NodeReport]:
         nodes = [node for node in list_nodes() if not node.is_draining]
         submitters = {node.node_id: partial(start_probe, node, data_dir, python_path) for node in nodes}
-        tasks, errors = environments.run_on_nodes(submitters, PROBE_TIMEOUT_S)
+        tasks, errors = environments.run_on_nodes(submitters, node_tasks.TIMEOUT_S)
         alive = {node.node_id for node in list_nodes()}
         reports = []
         for node in nodes:
@@ -451,28 +396,8 @@ def find_metadata(reports: list[NodeReport], python_path: str) -> list[MetadataR
 
 
 def set_aside_coordinator(node: NodeReport, python_path: str, voter: Voter) -> bool:
-    """Renames the directory of a former coordinator, so that its id is free. Returns False if it is in use.
-
-    The directory is kept, because after a recovery of the quorum it can have metadata that the cluster has lost.
-    """
-
-    def rename_directory(data_dir: str, voter: Voter) -> bool:
-        import json
-
-        from rayqueue.common.util.file_locks import FileLock
-
-        path = Path(data_dir, f"coordinator-{voter.coordinator_id}")
-        if not (path / "identity.json").exists():
-            return True
-        with FileLock(path / "lock", os.O_CREAT) as lock:
-            if not lock.try_acquire():
-                return False
-            # The report can be outdated, and the directory may already belong to the new coordinator.
-            if json.loads((path / "identity.json").read_bytes())["directory_id"] == voter.directory_id:
-                path.rename(path.with_name(f"former-{path.name}-{voter.directory_id}"))
-        return True
-
-    return call_on_node(node, python_path, rename_directory, node.data_dir, voter)
+    """Calls `node_tasks.set_aside_directory` on a node."""
+    return call_on_node(node, python_path, node_tasks.set_aside_directory, node.data_dir, voter)
 
 
 def check_lock_excludes(holder: NodeReport, others: list[NodeReport], python_path: str) -> None:
@@ -482,42 +407,13 @@ def check_lock_excludes(holder: NodeReport, others: list[NodeReport], python_pat
         StorageError: Another node got the lock, or the file system has no locks.
     """
     name = f"lock-check-{uuid.uuid4().hex}"
-
-    def can_lock(data_dir: str) -> bool:
-        from rayqueue.common.util.file_locks import FileLock
-
-        try:
-            with FileLock(Path(data_dir, name)) as lock:
-                return lock.try_acquire()
-        except FileNotFoundError:
-            return False
-
-    def hold_lock(data_dir: str, others: list[NodeReport]) -> list[bool]:
-        from rayqueue.common.util.file_locks import FileLock
-        from rayqueue.server.storage.data_files import make_private_directory
-
-        path = Path(data_dir, name)
-        try:
-            make_private_directory(path.parent)
-            with FileLock(path, os.O_CREAT) as lock:
-                try:
-                    lock.acquire()
-                    return ray.get([run_on_node(node.node_id, "", can_lock, node.data_dir) for node in others])
-                finally:
-                    path.unlink()
-        except OSError as error:
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):  # A full disk must not prevent a start.
-                return [False] * len(others)  # The placer's probes check the coordinator's lock instead.
-            raise StorageError(
-                f"Failed to lock a file in {data_dir}: {error}. Choose another data directory."
-            ) from None
-
-    results = call_on_node(holder, python_path, hold_lock, holder.data_dir, others)
+    places = [(node.node_id, node.data_dir) for node in others]
+    results = call_on_node(holder, python_path, node_tasks.hold_lock, holder.data_dir, name, places)
     for node, has_locked in zip(others, results, strict=True):
         if has_locked:
             raise StorageError(
                 f"The nodes {holder} and {node} share {holder.data_dir}, but a lock on one does not exclude the other. "
-                f"Two processes could corrupt a log there. {_LOCK_ADVICE}"
+                f"Two processes could corrupt a log there. {LOCK_ADVICE}"
             )
 
 
@@ -536,7 +432,7 @@ def delete_broker_identity(node: NodeReport, broker_id: int) -> None:
 
     path = f"{node.data_dir}/{broker_id}/identity.json"
     try:
-        ray.get(run_on_node(node.node_id, "", delete, path), timeout=PROBE_TIMEOUT_S)
+        ray.get(run_on_node(node.node_id, "", delete, path), timeout=node_tasks.TIMEOUT_S)
     except ray.exceptions.RayError as error:
         raise StorageError(f"Failed to delete {path} on node {node}. Delete it yourself. {error}") from error
 
@@ -554,9 +450,9 @@ def wait_for_actor_exits(processes: Collection[tuple[str, int]], timeout_s: floa
         # The actors got rayqueue through `python_path`, and this task runs without their runtime environment.
         if importlib.util.find_spec("rayqueue") is None:
             sys.path.append(python_path)
-        from rayqueue.actors.runtime.process import wait_for_ray_workers
+        from rayqueue.actors.deployment.node_tasks import run
 
-        return list(wait_for_ray_workers(pids, timeout_s))
+        return run("wait_for_ray_workers", pids, timeout_s)
 
     tasks = []
     for node in list_nodes():
@@ -565,7 +461,7 @@ def wait_for_actor_exits(processes: Collection[tuple[str, int]], timeout_s: floa
     remaining: list[int] = []
     for task in tasks:
         try:
-            remaining += ray.get(task, timeout=2 * timeout_s + PROBE_TIMEOUT_S)
+            remaining += ray.get(task, timeout=2 * timeout_s + node_tasks.TIMEOUT_S)
         except ray.exceptions.RayError as error:
             log.warning("Failed to check whether all processes have exited: %s", error)
     return remaining

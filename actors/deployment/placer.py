@@ -16,7 +16,7 @@ from functools import cached_property
 from typing import Any, NamedTuple, Protocol
 
 from rayqueue.actors.coordinator import Coordinator
-from rayqueue.actors.deployment import local_ray, nodes as probes, rolling
+from rayqueue.actors.deployment import local_ray, node_tasks, nodes as probes, rolling
 from rayqueue.actors.deployment.nodes import NodeReport, broker_options, node_options
 from rayqueue.common.metadata.voter import Voter
 from rayqueue.common.util.clock import boot_ms
@@ -89,7 +89,7 @@ class RayPlacer:
         self._probes: dict[str, Any] = {}
         # Until the nodes that exist at the start of an epoch are probed, a missing directory may only be unseen.
         self._unprobed_nodes: set[str] = set()
-        self._probe_deadline_s = time.monotonic() + probes.PROBE_TIMEOUT_S
+        self._probe_deadline_s = time.monotonic() + node_tasks.TIMEOUT_S
         self._next_reprobe_s = time.monotonic() + REPROBE_INTERVAL_S
         self._next_monitor_check_s = time.monotonic()
         self._round_lock = threading.Lock()
@@ -221,7 +221,7 @@ class RayPlacer:
                 self._reports = {}
                 self._probes = {}
             self._unprobed_nodes = {node.node_id for node in probes.list_nodes()}
-            self._probe_deadline_s = time.monotonic() + probes.PROBE_TIMEOUT_S
+            self._probe_deadline_s = time.monotonic() + node_tasks.TIMEOUT_S
             self._epoch = view.quorum.epoch
             self._planner = self._new_planner()
             self.report = PlacementReport()

@@ -11,22 +11,22 @@ import dataclasses
 import logging
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NoReturn
 
 import ray
 import ray.exceptions
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayqueue.actors.deployment import restarts
-from rayqueue.actors.deployment.nodes import NodeReport, runtime_env
-from rayqueue.actors.deployment.portable import Portable
+from rayqueue.actors.deployment.node_tasks import runtime_env
+from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.runtime.process import setting_up_process
 from rayqueue.client.network import local_brokers
 from rayqueue.common.metadata.voter import Voter
 from rayqueue.common.protocol.api import RELEASES_WITHOUT_HANDSHAKE
-from rayqueue.common.protocol.features import outdated_client_error
+from rayqueue.common.protocol.features import THIS_RELEASE, Release, outdated_client_error
 from rayqueue.common.protocol.health import ProcessReport
 from rayqueue.common.protocol.tiering import MissingUpload
 from rayqueue.common.ray import private
@@ -39,9 +39,11 @@ from rayqueue.common.ray.named_actors import (
     find_each,
     invoke,
     kill,
+    open_response,
     overview,
     result,
 )
+from rayqueue.common.ray.plain_data import arguments_from_plain, from_plain, result_from_plain, to_plain
 from rayqueue.common.util.error_text import first_line
 from rayqueue.errors import BrokerNotAvailable, ConfigError, RayQueueError, RequestTimeout, UnsupportedVersion
 from rayqueue.server.cluster.options import (
@@ -99,7 +101,8 @@ class _RayActor:
     The servers cannot be Ray actors themselves, because Ray would run a class with coroutine methods on its own event
     loop. Each subclass imports its server in the constructor, so that a process loads only the server that it runs.
 
-    The caller may run a neighbouring release. An existing method therefore keeps its name and its arguments.
+    The caller may run a neighbouring release. A subclass therefore keeps its name, and a method keeps its name and its
+    arguments. The annotations restore the values from plain data. Methods with one name have one type of result.
     """
 
     _server: Any
@@ -138,13 +141,8 @@ class Coordinator(_RayActor):
     def introduce(self, addresses: dict[int, Address]) -> None:
         self._server.introduce(addresses)
 
-    def overview(self, release: str | None = None) -> ClusterOverview | str:
-        """Returns the overview, or the reason why there is none. Ray would log an exception from every standby.
-
-        A caller that does not name its release is refused, as in the handshake. It could not read the result.
-        """
-        if release is None:
-            return str(outdated_client_error(RELEASES_WITHOUT_HANDSHAKE))
+    def overview(self) -> ClusterOverview | str:
+        """Returns the overview, or the reason why there is none. Ray would log an exception from every standby."""
         try:
             return self._server.overview()
         except (BrokerNotAvailable, RequestTimeout) as error:
@@ -311,30 +309,59 @@ def _stored_cluster(options: BrokerOptions) -> tuple[str, list[Address]] | None:
 
 
 def _running_cluster(name: str) -> tuple[str, list[Address]]:
-    cluster: ClusterOverview = overview(name)
+    cluster = from_plain(overview(name), ClusterOverview)
     if not cluster.metadata.cluster_id or not cluster.coordinators:
         raise BrokerNotAvailable("The first coordinator has not registered yet.")
     return cluster.metadata.cluster_id, [(record.host, record.port) for record in cluster.coordinators]
 
 
-def _ray_class(methods: type) -> Any:
-    """Returns a Ray actor class whose only method calls those of `methods`.
+ACTOR_KINDS: dict[str, Any] = {kind.__name__: kind for kind in (*_RayActor.__subclasses__(), NodeMonitor)}
 
-    Ray loads the class of an actor in every process that looks the actor up. That fails in a release that lacks one of
-    its methods, so the class itself must be the same in all releases.
+
+class Dispatcher:
+    """Passes the plain data of Ray's calls to one of `ACTOR_KINDS`.
+
+    Ray restarts an actor with the class that has created it, and that class imports this one. It must keep its path.
+    """
+
+    def __init__(self, kind: str, arguments: Sequence[Any]) -> None:
+        self._kind = ACTOR_KINDS[kind]
+        self._methods = self._kind(*arguments_from_plain(self._kind.__init__, arguments))
+
+    def call(self, caller: Any, method: str, arguments: Sequence[Any]) -> Any:
+        """Serves `named_actors.invoke`, and returns the argument of `named_actors.open_response`."""
+        if (release := from_plain(caller, Release)).is_outdated:
+            raise outdated_client_error(release.version)
+        if not hasattr(self._kind, method):  # The caller runs a newer release.
+            raise UnsupportedVersion(f"The cluster's release does not support {method}. Run 'rayqueue upgrade'.")
+        function = getattr(self._kind, method)
+        return to_plain([THIS_RELEASE, function(self._methods, *arguments_from_plain(function, arguments))])
+
+    def refuse(self) -> NoReturn:
+        """Refuses a caller that does not name its release, as the handshake of a connection does."""
+        raise outdated_client_error(RELEASES_WITHOUT_HANDSHAKE)
+
+
+def _ray_class(kind: str) -> Any:
+    """Returns the Ray actor class for one of `ACTOR_KINDS`.
+
+    Ray loads the class of an actor in every process that looks the actor up, whatever its release. It pickles this
+    nested class by value, and only the constructor imports rayqueue.
     """
 
     class RayActor:
-        def __init__(self, *args: Any) -> None:
-            self._methods = methods(*args)
+        def __init__(self, *arguments: Any) -> None:
+            from rayqueue.actors.deployment.ray_actors import Dispatcher
 
-        def invoke(self, method: str, *args: Any) -> Portable:
-            # The caller runs a newer release.
-            if not hasattr(self._methods, method):
-                raise UnsupportedVersion(f"The cluster's release does not support {method}. Run 'rayqueue upgrade'.")
-            return Portable(getattr(self._methods, method)(*args))
+            self._dispatcher = Dispatcher(kind, arguments)
 
-    RayActor.__name__ = RayActor.__qualname__ = methods.__name__
+        def call(self, caller: Any, method: str, arguments: list[Any]) -> Any:
+            return self._dispatcher.call(caller, method, arguments)
+
+        def invoke(self, *_: Any) -> None:
+            self._dispatcher.refuse()
+
+    RayActor.__name__ = RayActor.__qualname__ = kind
     return ray.remote(RayActor)
 
 
@@ -403,26 +430,37 @@ def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S
         RayQueueError: The method raised this error.
         RequestTimeout: The actor did not respond in time.
         BrokerNotAvailable: The actor is dead or restarting.
+        UnsupportedVersion: The actor runs a release that is too old.
     """
-    return result(invoke(handle, method, *map(Portable, args)), method, timeout_s)
+    return _read_response(method, result(invoke(handle, method, *args), method, timeout_s))
 
 
 def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float, level: int) -> dict[str, Any]:
     """Calls a method of several actors concurrently, and returns the results of the successful calls by name.
 
     Failures are logged at `level`. An actor that is dead or restarting is expected, so it is logged only for debugging.
+
+    Raises:
+        UnsupportedVersion: An actor runs a release that is too old.
     """
-    references = {name: invoke(handle, method, *map(Portable, args)) for name, handle in handles.items()}
+    references = {name: invoke(handle, method, *args) for name, handle in handles.items()}
     deadline = time.monotonic() + timeout_s
     results = {}
     for name, reference in references.items():
         try:
-            results[name] = result(reference, method, max(0.01, deadline - time.monotonic()))
+            response = result(reference, method, max(0.01, deadline - time.monotonic()))
         except BrokerNotAvailable as error:
             log.debug("Skipped %s on %s, which is not running: %s", method, name, first_line(error))
         except RayQueueError as error:
             log.log(level, "Failed to call %s on %s: %s", method, name, first_line(error))
+        else:
+            results[name] = _read_response(method, response)
     return results
+
+
+def _read_response(method: str, response: Any) -> Any:
+    owner = next(kind for kind in ACTOR_KINDS.values() if hasattr(kind, method))
+    return result_from_plain(getattr(owner, method), open_response(response))
 
 
 def reports(handles: dict[str, Any]) -> dict[str, ProcessReport]:
@@ -439,7 +477,7 @@ def _start(actor_class: type, name: str, options: ActorOptions, *args: Any) -> A
         return None
     log_name = name.partition("/")[2].replace("/", "-")
     options = dataclasses.replace(options, log_file=f"{options.data_dir}/logs/{log_name}.log")
-    configured = _ray_class(actor_class).options(
+    configured = _ray_class(actor_class.__name__).options(
         num_cpus=0,
         max_restarts=-1,
         max_task_retries=0,
@@ -451,7 +489,7 @@ def _start(actor_class: type, name: str, options: ActorOptions, *args: Any) -> A
         runtime_env=runtime_env(options.python_path, NORMAL_PRIORITY if options.workers_are_niced else None),
     )
     try:
-        return configured.remote(*map(Portable, (options, *args)))
+        return configured.remote(*map(to_plain, (options, *args)))
     except ray.exceptions.ActorAlreadyExistsError:  # Another caller has taken the name since the lookup.
         return None
 

@@ -17,7 +17,7 @@ from functools import partial
 
 import ray
 
-from rayqueue.actors.deployment import nodes
+from rayqueue.actors.deployment import node_tasks, nodes
 from rayqueue.actors.deployment.restore import (
     ClusterRestore,
     NewBroker,
@@ -29,8 +29,10 @@ from rayqueue.actors.deployment.survey import Survey
 from rayqueue.common.format.tiered.retries import retrying
 from rayqueue.common.protocol.features import THIS_RELEASE
 from rayqueue.common.ray import named_actors
+from rayqueue.common.ray.plain_data import from_plain
 from rayqueue.errors import ClusterMismatch, RayQueueError
 from rayqueue.server.backup.restore import ChosenBackup, restored_settings
+from rayqueue.server.cluster.options import ClusterOverview
 from rayqueue.server.controller.settings import COPY_MODES, RestoreMode, StartSettings, is_loopback
 from rayqueue.server.storage.data_files import check_backup_location
 
@@ -117,7 +119,7 @@ class RayRestore:
         tasks = []
         try:
             for node_id, function in calls:
-                tasks.append(nodes.run_on_node(node_id, self._survey.python_path, restore_step, function))
+                tasks.append(node_tasks.run_on_node(node_id, self._survey.python_path, restore_step, function))
             while ray.wait(tasks, num_returns=len(tasks), timeout=POLL_INTERVAL_S)[1]:
                 self._report(self._progress)
         except BaseException:  # No task may write to a staging directory after the lock has been released.
@@ -127,7 +129,7 @@ class RayRestore:
                 ray.cancel(task, force=True)
             ray.wait(tasks, num_returns=len(tasks), timeout=CANCEL_TIMEOUT_S)
             raise
-        return [named_actors.result(task, "restore_step", nodes.PROBE_TIMEOUT_S) for task in tasks]
+        return [named_actors.result(task, "restore_step", node_tasks.TIMEOUT_S) for task in tasks]
 
 
 def _check_original_is_elsewhere(chosen: ChosenBackup) -> None:
@@ -137,7 +139,7 @@ def _check_original_is_elsewhere(chosen: ChosenBackup) -> None:
     """
     for name in named_actors.cluster_names():
         try:
-            running = named_actors.overview(name, named_actors.OVERVIEW_ATTEMPT_S)
+            running = from_plain(named_actors.overview(name, named_actors.OVERVIEW_ATTEMPT_S), ClusterOverview)
         except RayQueueError:  # That cluster is not running, like the one that this start restores.
             continue
         if running.metadata.cluster_id == chosen.entry.cluster_id and running.options.config.backup_uri != chosen.uri:

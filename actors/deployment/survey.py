@@ -27,6 +27,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 
 from rayqueue.actors.deployment import nodes
+from rayqueue.actors.deployment.node_tasks import call_on_node
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.common.format.tiered.retries import repeat, retrying
 from rayqueue.common.metadata.records import SettingsRecord
@@ -268,7 +269,7 @@ def take_survey(data_dir: str, request: StartSettings, cluster_id: str, is_unatt
     if replicas:
         newest = replicas[0].voter
         node = nodes.holders_of(newest, reports)[0]
-        read = partial(nodes.call_on_node, node, python_path, settings_for_start, node.data_dir, newest.coordinator_id)
+        read = partial(call_on_node, node, python_path, settings_for_start, node.data_dir, newest.coordinator_id)
         try:
             with retrying():  # The node reads the store if the start changes backup.uri.
                 settings = repeat(partial(read, request))

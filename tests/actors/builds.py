@@ -87,6 +87,18 @@ class Build:
         """Appends a field to a struct or a dataclass."""
         self.replace(file, rf"(?s)(\nclass {class_name}\b.*?\n)(\n\n|\n    @)", rf"\1    {field}\n\2")
 
+    def move_module(self, old: str, new: str) -> None:
+        """Renames a module within its package, and changes the imports. Both names are relative to `rayqueue`."""
+        old_path, new_path = (self._package / f"{name.replace('.', '/')}.py" for name in (old, new))
+        old_path.rename(new_path)
+        package = old.rpartition(".")[0]
+        import_of_module = rf"(from rayqueue\.{package} import .*\b){old_path.stem}\b"
+        for path in self._package.rglob("*.py"):
+            text = path.read_text()
+            changed = re.sub(import_of_module, rf"\1{new_path.stem} as {old_path.stem}", text).replace(old, new)
+            if changed != text:
+                path.write_text(changed)
+
     def launch(self, *arguments: object) -> subprocess.Popen[str]:
         """Starts Python with this build and with pipes. Standard error is merged into standard output."""
         return subprocess.Popen(
@@ -180,4 +192,6 @@ def next_release(directory: Path) -> Build:
     build.add_field("server/cluster/options.py", "ActorOptions", "next_option: int = 0")
     build.add_field("server/cluster/options.py", "ClusterOverview", "next_field: int = 0")
     build.replace("actors/deployment/ray_actors.py", r"(?=    def stop\(self\))", "    def next_method(self): ...\n\n")
+    build.move_module("server.cluster.options", "server.cluster.next_options")
+    build.move_module("actors.runtime.coordinator_directory", "actors.runtime.next_directory")
     return build

@@ -3,7 +3,7 @@
 A *layout* is a name and such a text. What belongs in it depends on the encoding:
 
 * MessagePack and strict JSON: one layout has all fields, so any change needs a new version.
-* Lenient JSON, `Portable` and plain pickles: each field has its own layout, so a field with a default can be added.
+* Lenient JSON, plain data and pickles: each field has its own layout, so a field with a default can be added.
 """
 
 from __future__ import annotations
@@ -19,7 +19,6 @@ from typing import Annotated, Any, Literal, Union, get_args, get_origin, get_typ
 import msgspec
 import pyarrow as pa
 
-from rayqueue.common.config.settings import Config
 from rayqueue.common.metadata.records import ClusterRecord
 from rayqueue.common.protocol.features import THIS_RELEASE
 from rayqueue.common.protocol.versions import versioned_fields
@@ -130,7 +129,7 @@ def lenient_json(name: str, kind: type[msgspec.Struct]) -> Layouts:
         yield _field_layout(name, field.encode_name, not field.required, encoding(field.type) + _default(kind, field))
 
 
-# Pickles
+# Pickles, and the plain data that crosses Ray
 
 
 def path_of(value: Any) -> str:
@@ -149,13 +148,23 @@ def _pickled_type(annotation: Any) -> str:
     return _describe_type(annotation, lambda kind: path_of(kind) if _is_own(kind) else kind.__name__)
 
 
-def signature(function: Callable[..., Any]) -> str:
-    """Returns the parameters and the result of a function that is called through Ray."""
+def _plain_type(annotation: Any) -> str:
+    """Returns a type with the names of its classes, but without their modules."""
+    return _describe_type(annotation, attrgetter("__name__"))
+
+
+def signature(function: Callable[..., Any], describe_type: Callable[[Any], str] = _pickled_type) -> str:
+    """Returns the parameters and the result of a function that a pickle names."""
     hints, parameters = get_type_hints(function), []
     for name in inspect.signature(function).parameters:
         if name != "self":
-            parameters.append(f"{name}: {_pickled_type(hints[name])}")
-    return f"({', '.join(parameters)}) -> {_pickled_type(hints['return'])}"
+            parameters.append(f"{name}: {describe_type(hints[name])}")
+    return f"({', '.join(parameters)}) -> {describe_type(hints['return'])}"
+
+
+def plain_signature(function: Callable[..., Any]) -> str:
+    """Returns the parameters and the result of a function that is called with plain data."""
+    return signature(function, _plain_type)
 
 
 def _classes_in(annotation: Any) -> Iterator[type]:
@@ -165,20 +174,18 @@ def _classes_in(annotation: Any) -> Iterator[type]:
         yield from _classes_in(argument)
 
 
-def _portable_fields(kind: type) -> dict[str, bool]:
+def _has_defaults(kind: type) -> dict[str, bool]:
     """Returns whether each field of a struct or a dataclass has a default."""
     if issubclass(kind, msgspec.Struct):
         return {field.name: not field.required for field in msgspec.structs.fields(kind)}
-    if issubclass(kind, Config):  # `portable.rebuild` gives every setting its default.
-        return {field.name: True for field in dataclasses.fields(kind)}
     return {
         field.name: field.default is not dataclasses.MISSING or field.default_factory is not dataclasses.MISSING
         for field in dataclasses.fields(kind)
     }
 
 
-def portable_classes(annotations: Iterable[Any]) -> Layouts:
-    """Yields the layouts of all classes that `Portable` can find in the values of some types."""
+def plain_classes(annotations: Iterable[Any]) -> Layouts:
+    """Yields the layouts of all classes that `to_plain` can find in the values of some types."""
     pending = [kind for annotation in annotations for kind in _classes_in(annotation)]
     described = set()
     while pending:
@@ -186,20 +193,19 @@ def portable_classes(annotations: Iterable[Any]) -> Layouts:
         if kind in described:
             continue
         described.add(kind)
-        name = f"portable {path_of(kind)}"
-        if issubclass(kind, enum.Enum):
-            yield name, _describe_enum(kind)
-        elif issubclass(kind, BaseException):
-            yield name, "exception"
-        elif issubclass(kind, tuple):
-            yield name, _describe_named_tuple(kind)
-            for hint in get_type_hints(kind).values():
-                pending += _classes_in(hint)
+        name = f"plain data {kind.__name__}"
+        if issubclass(kind, BaseException):
+            yield name, "code and message"
+        elif issubclass(kind, enum.Enum | tuple):
+            yield name, encoding(kind)
         else:
-            yield name, "fields by name"
+            is_struct = issubclass(kind, msgspec.Struct)
+            is_array = is_struct and kind.__struct_config__.array_like
+            yield name, _enclose(_options(kind) if is_struct else ["ignores unknown fields"], is_array)
             hints = get_type_hints(kind)
-            for field, has_default in _portable_fields(kind).items():
-                yield _field_layout(name, field, has_default, _pickled_type(hints[field]))
+            for position, (field, has_default) in enumerate(_has_defaults(kind).items()):
+                place = f" at position {position}" if is_array else ""
+                yield _field_layout(name, field, has_default, _plain_type(hints[field]) + place)
                 pending += _classes_in(hints[field])
 
 
@@ -208,7 +214,7 @@ def _describe_named_tuple(kind: type) -> str:
 
 
 def plain_pickle(kind: type) -> Layouts:
-    """Yields the layouts of a dataclass or a named tuple that is pickled without `Portable`.
+    """Yields the layouts of a dataclass or a named tuple that is pickled.
 
     A named tuple cannot get a field. Loading a dataclass calls no constructor, so only a class attribute can replace a
     missing field. A `default_factory` cannot.
@@ -227,7 +233,7 @@ def dict_of_fields(name: str, kind: type) -> Layouts:
     """Yields the layouts of a dataclass that is sent as a dict, and whose constructor fills in the missing fields."""
     yield name, "fields by name"
     hints = get_type_hints(kind)
-    for field, has_default in _portable_fields(kind).items():
+    for field, has_default in _has_defaults(kind).items():
         yield _field_layout(name, field, has_default, _pickled_type(hints[field]))
 
 

@@ -27,15 +27,14 @@ import rayqueue.aio
 import rayqueue.common.protocol
 import rayqueue.serve
 from rayqueue import errors
-from rayqueue.actors.deployment import local_ray, nodes, portable, ray_actors
+from rayqueue.actors.deployment import local_ray, node_tasks, ray_actors
 from rayqueue.actors.partition_replica import ShutdownState
-from rayqueue.actors.runtime import coordinator_directory, cpus
 from rayqueue.actors.runtime.coordinator_directory import CoordinatorAddresses, CoordinatorIdentity
 from rayqueue.client.admin.streams import StreamFailure
 from rayqueue.client.consumer import message
 from rayqueue.client.queue.optional_ray import new_object_ref
 from rayqueue.common.config import names
-from rayqueue.common.config.broker import BrokerConfig, LiveConfig
+from rayqueue.common.config.broker import BrokerConfig
 from rayqueue.common.config.group import GroupConfig
 from rayqueue.common.config.topic import TopicConfig
 from rayqueue.common.format import backup, batch_header, ipc
@@ -56,7 +55,6 @@ from rayqueue.common.protocol.ledger import shard_of
 from rayqueue.common.protocol.stage_progress import StageProgress
 from rayqueue.common.ray import named_actors
 from rayqueue.common.security.delegation import Delegation
-from rayqueue.common.util import dependencies, file_locks
 from rayqueue.pipelines.datasets.stream import StartedDataset
 from rayqueue.pipelines.datasets.topic_range import TopicRange
 from rayqueue.pipelines.datasets.train import TrainIterator
@@ -77,7 +75,6 @@ from rayqueue.serve import messages as serve_messages, result_store
 from rayqueue.serve.backlog import BacklogMonitor
 from rayqueue.server.cluster import options
 from rayqueue.server.controller.drains import RemoveBroker
-from rayqueue.server.controller.recovery import QuorumRecovery
 from rayqueue.server.controller.settings import StartSettings
 from rayqueue.server.coordinator_runtime.records import RUNTIME_CODEC
 from rayqueue.server.groups import records as group_records
@@ -318,23 +315,6 @@ def _methods(actor: type) -> dict[str, Any]:
     return dict(inspect.getmembers(actor, inspect.isfunction))
 
 
-# The tasks of `deployment.nodes` call these functions on nodes that may have a neighbouring release.
-_CALLED_ON_NODES = (
-    coordinator_directory.inspect_replica,
-    coordinator_directory.recover_quorum,
-    coordinator_directory.settings_for_start,
-    cpus.usable_cpus,
-    data_files.check_data_dir,
-    data_files.make_private_directory,
-    data_files.read_token,
-    dependencies.find_problems_of_node,
-    file_locks.FileLock.__init__,
-    file_locks.FileLock.acquire,
-    file_locks.FileLock.try_acquire,
-    nodes.run_on_node,
-)
-
-
 def _cluster_on_ray() -> Layouts:
     yield from _constants("names of actors", named_actors, "NAMESPACE")
     yield "name of a coordinator", options.coordinator_name("cluster", 1)
@@ -344,22 +324,20 @@ def _cluster_on_ray() -> Layouts:
     yield "name of a console", options.console_name("cluster", 1)
     yield "name of a node monitor", options.node_monitor_name("cluster")
 
-    annotations: list[Any] = [LiveConfig]  # A running actor has it in place of a `BrokerConfig`.
-    for actor in (*ray_actors._RayActor.__subclasses__(), ray_actors.NodeMonitor):
+    functions = {f"task {name}": node_tasks.function_named(name) for name in node_tasks._MODULES}
+    for kind, actor in ray_actors.ACTOR_KINDS.items():
         for name, method in _methods(actor).items():
             if name == "__init__" or not name.startswith("_"):
-                yield f"method {describe.path_of(actor)}.{name}", describe.signature(method)
-                annotations += get_type_hints(method).values()
-    for function in _CALLED_ON_NODES:
-        yield f"function {describe.path_of(function)}", describe.signature(function)
-    annotations += [options.MetadataReplica, QuorumRecovery]
-    yield from describe.portable_classes(annotations)
-    yield f"class {describe.path_of(portable.Portable)}", "importable"
-    yield f"function {describe.path_of(portable.rebuild)}", describe.signature(portable.rebuild)
+                functions[f"method {kind}.{name}"] = method
+    for name, function in functions.items():
+        yield name, describe.plain_signature(function)
+    yield from describe.plain_classes(hint for one in functions.values() for hint in get_type_hints(one).values())
+    for entry_point in (node_tasks.run, *_methods(ray_actors.Dispatcher).values()):
+        yield f"function {describe.path_of(entry_point)}", describe.signature(entry_point)
     # An older coordinator would ignore a new field of these requests. A new method must carry it instead.
     for request in (RemoveBroker, StartSettings):
         fields = [field.name for field in dataclasses.fields(request)]
-        yield f"all fields of {describe.path_of(request)}", ", ".join(fields)
+        yield f"all fields of {request.__name__}", ", ".join(fields)
 
 
 def _stages_on_ray() -> Layouts:

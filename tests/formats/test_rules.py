@@ -142,9 +142,12 @@ def test_further_rpc_with_an_existing_key_is_found():
 
 BY_NAME: dict[str, Callable[..., Pairs]] = {
     "lenient JSON": lambda *fields: describe.lenient_json("progress", struct(*fields)),
-    "portable struct": lambda *fields: describe.portable_classes([struct(*fields)]),
-    "portable dataclass": lambda *fields: describe.portable_classes([dataclass(*fields)]),
-    "nested portable": lambda *fields: describe.portable_classes([struct(("all", list[dataclass(*fields)] | None))]),
+    "plain struct": lambda *fields: describe.plain_classes([struct(*fields)]),
+    "plain array": lambda *fields: describe.plain_classes([struct(*fields, array_like=True)]),
+    "plain dataclass": lambda *fields: describe.plain_classes([dataclass(*fields)]),
+    "nested plain data": lambda *fields: describe.plain_classes(
+        [msgspec.defstruct("Outer", [("all", list[dataclass(*fields)] | None)], module=__name__)]
+    ),
     "plain pickle": lambda *fields: describe.plain_pickle(dataclass(*fields)),
 }
 
@@ -163,8 +166,8 @@ def test_default_that_json_omits_is_frozen():
     assert broken_rules(layouts(("size", int, 0)), layouts(("size", int, 1))) == {Rule.CHANGED}
 
 
-def test_default_factory_is_a_default_only_for_portable():
-    for kind, expected in (("portable dataclass", set()), ("plain pickle", {Rule.NO_DEFAULT})):
+def test_default_factory_is_a_default_only_for_plain_data():
+    for kind, expected in (("plain dataclass", set()), ("plain pickle", {Rule.NO_DEFAULT})):
         layouts = BY_NAME[kind]
         assert (
             broken_rules(layouts(NAME), layouts(NAME, ("tags", list, dataclasses.field(default_factory=list))))
@@ -181,9 +184,9 @@ def test_plain_pickle_cannot_contain_a_class_that_the_previous_release_lacks():
     assert broken_rules(layouts(NAME), layouts(NAME, ("policy", Policy | None, None))) == {Rule.UNKNOWN_CLASS}
 
 
-def test_published_class_cannot_move():
+def test_published_class_can_move_unless_it_is_pickled():
     before, after = (dataclass(NAME, module=module) for module in ("tests.before", "tests.after"))
-    assert broken_rules(describe.portable_classes([before]), describe.portable_classes([after])) == {Rule.REMOVED}
+    assert broken_rules(describe.plain_classes([before]), describe.plain_classes([after])) == set()
     assert broken_rules(describe.plain_pickle(before), describe.plain_pickle(after)) == {Rule.REMOVED}
 
 

@@ -166,7 +166,7 @@ class RetentionChange:
         after = dict(before)
         for name, value in changes.items():
             after[name] = defaults.get(name, to_text(known[name].default)) if value is None else value
-        old, new = (TopicConfig(**TopicConfig.defaults() | TopicConfig.normalize(one)) for one in (before, after))
+        old, new = (TopicConfig(**TopicConfig.normalize(one)) for one in (before, after))
         return cls(topic, {name: (before.get(name, ""), after[name]) for name in deleting_changes(old, new)}, new)
 
     @classmethod

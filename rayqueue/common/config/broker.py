@@ -607,9 +607,7 @@ class BrokerConfig(Config, kind="broker"):
         for name in ("remote.storage.enable", "iceberg.enable"):
             if defaults.get(name) == "true":
                 raise ConfigError(f"{name} cannot be a default for all topics. Set it on each topic instead.")
-        return cls(
-            **cls.defaults() | cls.normalize(broker), topic_defaults=defaults, group_defaults=_group_defaults(group)
-        )
+        return cls(**cls.normalize(broker), topic_defaults=defaults, group_defaults=_group_defaults(group))
 
     @classmethod
     def all_settings(cls) -> dict[str, Setting]:

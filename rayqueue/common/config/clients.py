@@ -344,7 +344,7 @@ class AdminConfig(CommonConfig, kind="admin"):
     @classmethod
     def parse(cls, given: Mapping[str, Any]) -> AdminConfig:
         """Validates the settings and adds the defaults, or raises `ConfigError`."""
-        return cls(**cls.defaults() | cls.normalize(given))
+        return cls(**cls.normalize(given))
 
 
 @contextmanager
@@ -472,7 +472,7 @@ class ProducerConfig(CommonConfig, kind="producer"):
         Raises:
             ConfigError: A name is unknown, a value is invalid, or two settings contradict each other.
         """
-        config = cls(**cls.defaults() | cls.normalize(given))
+        config = cls(**cls.normalize(given))
         if config.delivery_timeout_ms is not None and config.delivery_timeout_ms < config.linger_ms:
             raise ConfigError(
                 f"delivery.timeout.ms={config.delivery_timeout_ms} is less than linger.ms={config.linger_ms:g}, so "
@@ -763,7 +763,7 @@ class ConsumerConfig(DeserializingConfig, kind="consumer"):
                 heartbeat interval is too long for the session timeout.
         """
         values = cls.normalize(given)
-        config = cls(**cls.defaults() | values, has_reset_policy="auto_offset_reset" in values)
+        config = cls(**values, has_reset_policy="auto_offset_reset" in values)
         if config.group_id is None:
             for attribute in _GROUP_ONLY:
                 # A consumer without a group never commits, so `enable.auto.commit=false` is accurate.
@@ -812,7 +812,7 @@ class ShareConsumerConfig(DeserializingConfig, kind="share consumer"):
         values = cls.normalize(given)
         if "group_id" not in values:
             raise ConfigError("A share consumer needs a group. Pass group_id, as in group_id='workers'.")
-        return cls(**cls.defaults() | values)
+        return cls(**values)
 
     @classmethod
     def _advice(cls, name: str) -> str:

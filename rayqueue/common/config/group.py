@@ -179,7 +179,7 @@ class GroupConfig(Config, kind="group"):
     def parse(cls, given: Mapping[str, Any]) -> GroupConfig:
         """Validates the settings and adds the defaults, or raises `ConfigError`."""
         values = cls.normalize(given)
-        return cls(**cls.defaults() | values, has_default_backoff="share_retry_backoff_ms" not in values)
+        return cls(**values, has_default_backoff="share_retry_backoff_ms" not in values)
 
     @property
     def has_delivery_limit(self) -> bool:

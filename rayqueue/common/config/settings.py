@@ -134,7 +134,9 @@ def setting(
 ) -> Any:
     """Declares a field of a `Config` class as a `Setting`. A `secret` value does not appear in the `repr`."""
     return dataclasses.field(
-        repr=not secret, metadata={"setting": (default, check, doc, aliases, convert_alias, secret, scope, level)}
+        default=default,
+        repr=not secret,
+        metadata={"setting": (default, check, doc, aliases, convert_alias, secret, scope, level)},
     )
 
 
@@ -213,11 +215,6 @@ class Config:
                     f"{first_key!r} and {key!r} are the same setting but have different values. Omit one."
                 )
         return values
-
-    @classmethod
-    def defaults(cls) -> dict[str, Any]:
-        """Returns the default of every setting, by attribute name."""
-        return {declared.attribute: declared.default for declared in cls.settings().values()}
 
     @classmethod
     def _accepted_names(cls) -> list[str]:

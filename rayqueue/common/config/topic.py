@@ -408,7 +408,7 @@ class TopicConfig(Config, kind="topic"):
         Raises:
             ConfigError: A name is unknown, a value is invalid, or two settings contradict each other.
         """
-        config = cls(**cls.defaults() | cls.normalize(given))
+        config = cls(**cls.normalize(given))
         if config.min_compaction_lag_ms > config.max_compaction_lag_ms:
             raise ConfigError(
                 f"min.compaction.lag.ms ({config.min_compaction_lag_ms}) must not exceed max.compaction.lag.ms "

@@ -153,7 +153,7 @@ class TopicInfo(ApiMessage):
     iceberg_table: str = ""
     is_read_only: bool = False
     is_restored: bool = False
-    max_request_bytes: int = BrokerConfig.defaults()["socket_request_max_bytes"]
+    max_request_bytes: int = BrokerConfig.socket_request_max_bytes
 
     @property
     def is_queue(self) -> bool:

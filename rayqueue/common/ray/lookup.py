@@ -8,21 +8,40 @@ import pickle
 from collections.abc import Callable, Iterator
 from typing import Any
 
+import msgspec
 import ray
 
 from rayqueue.common.config.broker import BrokerConfig
+from rayqueue.common.metadata.records import BrokerRecord
 from rayqueue.common.network.addresses import format_addresses
+from rayqueue.common.protocol.controller import MetadataResponse
 from rayqueue.common.ray import named_actors, ray_session
+from rayqueue.common.ray.plain_data import from_plain
 from rayqueue.common.ray.ray_session import Needs
 from rayqueue.errors import RayQueueError
 
 log = logging.getLogger(__name__)
 
 
+class _Options(msgspec.Struct):
+    token: str
+    owner_uid: int | None
+    config: BrokerConfig
+
+
+class _Overview(msgspec.Struct):
+    """The fields of a `ClusterOverview` that a client needs."""
+
+    options: _Options
+    metadata: MetadataResponse
+    brokers: list[BrokerRecord]
+    sessions: set[str]
+
+
 def locate(name: str) -> tuple[str, str, str, int | None, BrokerConfig]:
     """Returns the id, the bootstrap servers, the token, the admitted Unix user and the settings of a cluster."""
     named_actors.check_cluster_name(name)
-    found = overview(name)
+    found = from_plain(overview(name), _Overview)
     # A connection to a lost node fails only after a timeout. The client finds a returning broker in the metadata.
     brokers = [broker for broker in found.brokers if broker.incarnation in found.sessions]
     if 2 * len(brokers) <= len(found.brokers):
@@ -32,7 +51,7 @@ def locate(name: str) -> tuple[str, str, str, int | None, BrokerConfig]:
 
 
 def overview(name: str) -> Any:
-    """Returns the `ClusterOverview` of a cluster."""
+    """Returns the `ClusterOverview` of a cluster as plain data."""
     with attached_to(name):
         return named_actors.overview(name)
 

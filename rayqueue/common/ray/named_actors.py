@@ -17,18 +17,19 @@ import ray
 import ray.exceptions
 
 from rayqueue.common.protocol.api import RELEASES_WITHOUT_HANDSHAKE
-from rayqueue.common.protocol.features import outdated_cluster_error
+from rayqueue.common.protocol.features import THIS_RELEASE, Release, outdated_cluster_error
 from rayqueue.common.ray import private
+from rayqueue.common.ray.plain_data import from_plain, to_plain
 from rayqueue.common.ray.ray_client import on_cluster
 from rayqueue.common.util.commands import DEFAULT_CLUSTER, advised, name_argument
 from rayqueue.common.util.error_text import first_line
-from rayqueue.common.util.version import __version__
 from rayqueue.errors import (
     BrokerNotAvailable,
     ClusterNotRunning,
     ConfigError,
     RayQueueError,
     RequestTimeout,
+    UnsupportedVersion,
 )
 
 NAMESPACE = "rayqueue"
@@ -194,8 +195,22 @@ def find_waiting_start(cluster: str, timeout_s: float = CALL_TIMEOUT_S) -> Waiti
 
 
 def invoke(handle: Any, method: str, *args: Any) -> Any:
-    """Starts a call of an actor's method, and returns the reference to its result."""
-    return handle.invoke.remote(method, *args)
+    """Starts a call of an actor's method, and returns the reference to the response for `open_response`.
+
+    Raises:
+        UnsupportedVersion: The actor's release is so old that a caller cannot name its own.
+    """
+    if not hasattr(handle, "call"):
+        raise outdated_cluster_error(RELEASES_WITHOUT_HANDSHAKE)
+    return handle.call.remote(to_plain(THIS_RELEASE), method, to_plain(args))
+
+
+def open_response(response: Any) -> Any:
+    """Returns the plain result in an actor's response. Raises `UnsupportedVersion` if its release is too old."""
+    release, plain_result = from_plain(response, tuple[Release, Any])
+    if release.is_outdated:
+        raise outdated_cluster_error(release.version)
+    return plain_result
 
 
 def result(reference: Any, method: str, timeout_s: float) -> Any:
@@ -218,24 +233,14 @@ def _translating_errors(method: str) -> Iterator[None]:
         raise BrokerNotAvailable(f"Cannot reach an actor: {first_line(error)}") from error
 
 
-def check_release(report: Any) -> None:
-    """Raises `UnsupportedVersion` if the `ProcessReport` of an actor has a release that is too old for this process."""
-    if report is None:  # `Portable` has found none of the actor's classes in this release.
-        raise outdated_cluster_error(RELEASES_WITHOUT_HANDSHAKE)
-    if report.release is not None and report.release.is_outdated:
-        raise outdated_cluster_error(report.release.version)
-
-
 def first_overview(coordinators: list[Any], timeout_s: float) -> Any:
-    """Calls all coordinators concurrently, and returns the `ClusterOverview` of the first active one that responds.
+    """Calls all coordinators concurrently, and returns the plain `ClusterOverview` of the first active one.
 
     Raises:
         BrokerNotAvailable: No active coordinator responded in time.
         UnsupportedVersion: A coordinator runs a release that is too old.
     """
-    # The overview of a release that is too old may lack anything, so each coordinator first reports its release.
-    reporters = {invoke(handle, "report"): handle for handle in coordinators}
-    pending = list(reporters)
+    pending = [invoke(handle, "overview") for handle in coordinators]
     deadline = time.monotonic() + timeout_s
     reason = f"No coordinator responded within {timeout_s:g} s."
     while pending:
@@ -246,21 +251,20 @@ def first_overview(coordinators: list[Any], timeout_s: float) -> Any:
             # In an async actor, `ray.get` prints a warning, even on another thread than that of the event loop.
             with _translating_errors("overview"):
                 response = done[0].future().result()
+        except UnsupportedVersion:  # This process is too old for the cluster.
+            raise
         except RayQueueError as error:
-            response = str(error)
-        if isinstance(response, str):
-            reason = response
-        elif done[0] in reporters:
-            check_release(response)
-            pending.append(invoke(reporters[done[0]], "overview", __version__))
-        else:
-            return response
+            reason = str(error)
+            continue
+        if not isinstance(found := open_response(response), str):
+            return found
+        reason = found
     raise BrokerNotAvailable(reason)
 
 
 @on_cluster
 def overview(name: str, timeout_s: float = CALL_TIMEOUT_S) -> Any:
-    """Returns the active coordinator's `ClusterOverview`, waiting for an election if necessary.
+    """Returns the active coordinator's `ClusterOverview` as plain data, waiting for an election if necessary.
 
     Raises:
         ClusterNotRunning: The cluster has no coordinator.

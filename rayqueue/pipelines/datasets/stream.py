@@ -464,11 +464,9 @@ class Trigger(NamedTuple):
         if isinstance(trigger, (int, float, timedelta)) or (isinstance(trigger, str) and trigger[:1].isdecimal()):
             trigger = {"seconds": trigger}
         if isinstance(trigger, Mapping):
-            values = _TriggerConfig.defaults() | _TriggerConfig.normalize(trigger)
-            seconds = values["seconds"]
-            records = values["records"]
-            if seconds is not None or records is not None:
-                return cls(None if seconds is None else round(1000 * seconds), records)
+            config = _TriggerConfig(**_TriggerConfig.normalize(trigger))
+            if config.seconds is not None or config.records is not None:
+                return cls(None if config.seconds is None else round(1000 * config.seconds), config.records)
         raise ConfigError(
             "trigger must be a duration such as '30s', 'available_now', or a dict with 'seconds', 'records' or both, "
             f"not {trigger!r}."

@@ -60,7 +60,7 @@ async def connect_as_client(port: int, cleanup: ExitStack) -> Callable[..., Awai
     """Connects with the clients' network layer, which queues the first request until the handshake has completed."""
     transport = StreamTransport(await asyncio.open_connection(HOST, port))
     scheduler = TaskScheduler(lambda: 0.0)
-    network = NetworkClient(CommonConfig(**CommonConfig.defaults()), scheduler, lambda _: transport)
+    network = NetworkClient(CommonConfig(), scheduler, lambda _: transport)
     connection = network.connection(Endpoint(0, HOST, port, ""))
     cleanup.callback(network.close)
 
