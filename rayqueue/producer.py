@@ -73,7 +73,7 @@ class BaseProducer[DriverT: Driver](ABC):
         """Creates the driver and the core."""
 
     @abstractmethod
-    def _call(self, call: Callable[[], Any]) -> Any:
+    def _call(self, call: Callable[..., Any], *arguments: Any) -> Any:
         """Makes a call of the core, and handles or raises `WouldBlock`."""
 
     def _reopen_after_fork(self) -> None:
@@ -145,7 +145,7 @@ class BaseProducer[DriverT: Driver](ABC):
             partition is not None and (type(partition) is not int or not 0 <= partition < state.partition_count)
         ):
             self._reopen_after_fork()
-            state, partition = self._call(partial(self._core.find_topic, topic, partition))
+            state, partition = self._call(self._core.find_topic, topic, partition)
         # Most records need only this step. `client.producer.accumulator` explains why it needs no lock. The last
         # condition and the buffer decline each record that may break a rule of the leader.
         if (
@@ -167,8 +167,9 @@ class BaseProducer[DriverT: Driver](ABC):
         try:
             record = self._core.prepare_record(state, value, key, partition, headers, timestamp, on_delivery)
         except WouldBlock:
-            arguments = (state, value, key, partition, headers, timestamp, on_delivery)
-            record = self._call(partial(self._core.prepare_record, *arguments))
+            record = self._call(
+                self._core.prepare_record, state, value, key, partition, headers, timestamp, on_delivery
+            )
         lacks_key = state.requires_key and not has_key(state, record, value)
         return self._append_record(state, record, on_delivery, lacks_key)
 
@@ -183,9 +184,9 @@ class BaseProducer[DriverT: Driver](ABC):
         )
         if size > state.max_record_size or lacks_key or not is_usual_time:
             resume = partial(self._append_record, state, record, on_delivery, lacks_key)
-            self._call(partial(self._core.check_size, state, size, resume))
+            self._call(self._core.check_size, state, size, resume)
             if state.checks_records:
-                self._call(partial(self._core.check_rules, state, lacks_key, timestamp, resume))
+                self._call(self._core.check_rules, state, lacks_key, timestamp, resume)
         future_type = self._future_type
         version = value.schema.version if state.typed else UNTYPED_VERSION
         while (batch := state.open_batch) is not None and (records := batch.records) is not None:
@@ -201,7 +202,7 @@ class BaseProducer[DriverT: Driver](ABC):
         row = records.append(value, key, partition, headers, timestamp, on_delivery, size, size)
         assert row == 0
         batch = TopicBatch(state, self._core.context, records, size, 1, records, version)
-        return self._call(partial(self._core.append, batch, future_type(batch, row)))
+        return self._call(self._core.append, batch, future_type(batch, row))
 
     # The operations behind the transaction methods of both producers
 
@@ -710,7 +711,7 @@ class InternalProducer(Producer):
 
     def call_core[T](self, call: Callable[..., T], *arguments: Any) -> T:
         """Calls a method of `core`. While it would block, waits for at most `max.block.ms` in total."""
-        return self._call(partial(call, *arguments))
+        return self._call(call, *arguments)
 
     def refresh_topic(self, name: str) -> None:
         """Fetches the metadata of a known topic, within `request.timeout.ms`."""

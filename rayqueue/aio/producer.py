@@ -274,9 +274,9 @@ class Producer(BaseProducer[AsyncioDriver]):
             else:
                 del self._waiting[str(topic)]
 
-    def _call(self, call: Callable[[], Any]) -> Any:
+    def _call(self, call: Callable[..., Any], *arguments: Any) -> Any:
         self._bind()
-        return call()
+        return call(*arguments)
 
     async def _resume(self, call: Callable[[], Any], deadline: float | None) -> Any:
         """Makes a call of the core. If it would block, waits until the deadline at most, and resumes it."""

@@ -65,8 +65,8 @@ class ControllerView(NamedTuple):
         for number, node in sorted(placement.moving.items()):
             obstacles.append(f"broker {number} is about to move to node {node}")
             problems.append(
-                f"Broker {number} has no eligible node of its own, although node {node} is free. It moves there "
-                "automatically once all replicas are in sync."
+                f"Broker {number} shares its node or is on an ineligible one, although node {node} is free. It moves "
+                "there automatically once all replicas are in sync."
             )
         if self.backups is not None:
             problems += self.backups.location_problems() + self.backups.manager.history_problems()

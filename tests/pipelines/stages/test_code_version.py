@@ -16,7 +16,7 @@ import pytest
 
 from rayqueue.errors import ConfigError
 from rayqueue.pipelines.stages.code import user_modules
-from rayqueue.pipelines.stages.control.stored_spec import freeze, version_of
+from rayqueue.pipelines.stages.control.stored_spec import freeze
 from rayqueue.pipelines.stages.pickled_code import load_modules, unpack
 from rayqueue.pipelines.stages.spec import StageSpec
 
@@ -25,6 +25,10 @@ Write = Callable[[dict[str, str]], Path]
 
 def spec_of(function: Any, **fields: Any) -> StageSpec:
     return StageSpec(function, "in", (), "group", "name", **fields)
+
+
+def version_of(spec: StageSpec) -> str:
+    return freeze(spec).code_version
 
 
 def defined(source: str) -> Any:

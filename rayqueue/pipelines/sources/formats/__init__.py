@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import pkgutil
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import cache
 from typing import Any, BinaryIO, cast
-
-import pyarrow as pa
 
 from rayqueue.pipelines.sources.formats.checksum import RowChecksum
 from rayqueue.pipelines.sources.formats.columns import NewField, UnknownFields, find_new_fields
@@ -41,7 +39,6 @@ __all__ = [
     "find_new_fields",
     "open_reader",
     "parse_objects",
-    "propose_schema",
     "valid_objects",
 ]
 
@@ -89,15 +86,3 @@ def open_reader(
     return _reader_class(file_format)(
         InputStream(file) if size is None else InputFile(file, size), path, file_options, path_column_value, columns
     )
-
-
-def propose_schema(samples: Iterable[tuple[FileReader, pa.Table]], add_columns: bool = False) -> pa.Schema:
-    """Returns the schema of a new topic for some raw rows of each file. It ignores rows that no schema accepts.
-
-    Raises:
-        UnreadableFile: Most rows of a file are invalid, or the rows have no column.
-    """
-    inference = SchemaInference(add_columns)
-    for reader, raw in samples:
-        reader.sample(raw, inference)
-    return inference.choose_schema()

@@ -82,11 +82,6 @@ def freeze(spec: StageSpec) -> StageSpec:
     return replace(packed, code_version=version, digests=fields_of(digests))
 
 
-def version_of(spec: StageSpec) -> str:
-    """Returns the digest of the function, its arguments and the user's modules, also for a stage without a name."""
-    return freeze(replace(spec, name=spec.label)).code_version
-
-
 def _settings_of(spec: StageSpec) -> dict[str, Any]:
     """Returns all other fields that the caller or the input topic determines, whatever the order of the settings."""
     ignored = ("fn", *_ARGUMENT_FIELDS, "deployment_id", "group_id")

@@ -18,10 +18,10 @@ from rayqueue.errors import SchemaMismatch
 from rayqueue.pipelines.sources.formats import (
     FileReader,
     RowChecksum,
+    SchemaInference,
     UnfitRows,
     check_options,
     open_reader,
-    propose_schema,
 )
 from tests.support.schemas import typed_schema
 
@@ -75,7 +75,10 @@ def read_rows(reader: FileReader, columns: Any) -> list[Any]:
 
 
 def propose(*readers: FileReader) -> pa.Schema:
-    return propose_schema([(reader, next(reader.chunks())) for reader in readers])
+    inference = SchemaInference(add_columns=False)
+    for reader in readers:
+        reader.sample(next(reader.chunks()), inference)
+    return inference.choose_schema()
 
 
 def parquet_bytes(columns: Any, **options: Any) -> bytes:

@@ -116,7 +116,7 @@ KAFKA_MUTANTS: Mutants = {
 # These bugs need members that stop polling.
 STUCK_MEMBER_MUTANTS: Mutants = {
     "a stuck member commits its positions": (MemberMonitor, "_give_way", commit_positions_before_leaving),
-    "a stuck member never gives way": (MemberMonitor, "_unblock_group", lambda *_: None),
+    "a stuck member keeps its partitions": (MemberMonitor, "_unblock_group", lambda *_: None),
 }
 
 MUTANTS: Mutants = {
