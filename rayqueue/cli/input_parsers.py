@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import pyarrow as pa
 
+from rayqueue.cli import copied_partitions
 from rayqueue.cli.inputs import Chunk, LineChunk, TableChunk, with_option_syntax
 from rayqueue.cli.json_input import (
     can_hide_record,
@@ -52,12 +53,23 @@ _DELIMITED_LINE = re.compile(rb"\s*+(?![{\[#/`])[^\t,;|]*+([\t,;|])")
 
 
 class RecordOptions(NamedTuple):
-    """The options of `topic produce` that apply to each record."""
+    """The options of `topic produce` that apply to each record.
+
+    Attributes:
+        keeps_partitions: Whether a record of the format `json` stays in its partition, or None if the user has not
+            chosen. It then stays there if `copied_partitions` accepts that.
+    """
 
     key: bytes | None = None
     separator: bytes | None = None
     headers: Headers | None = None
     partition: int | None = None
+    keeps_partitions: bool | None = None
+
+    def checks_partitions(self, chunk: Chunk, topic: ProducerTopic) -> bool:
+        """Return whether `copied_partitions` must accept the partitions of a chunk's records."""
+        has_chosen = self.partition is not None or self.keeps_partitions is not None
+        return chunk.format == "json" and not has_chosen and copied_partitions.needs_check(topic)
 
 
 class InvalidRow(Exception):
@@ -87,7 +99,7 @@ def parse_records(chunk: Chunk, schema: LogSchema, options: RecordOptions) -> It
 
 
 def _parse_lines(chunk: LineChunk, schema: LogSchema, options: RecordOptions) -> Iterator[tuple[int, InputRecord]]:
-    key, separator, headers, partition = options
+    key, separator, headers, partition, keeps_partitions = options
     place = chunk.places.at
     is_typed = schema.typed
     has_records = chunk.format == "json"
@@ -108,7 +120,7 @@ def _parse_lines(chunk: LineChunk, schema: LogSchema, options: RecordOptions) ->
                 is_whole_record = is_printed_record(line)
         if is_whole_record:
             record = parse_record(line, place(number), is_typed)
-            _apply_options(record, options, keeps_partition=has_records)
+            _apply_options(record, options, keeps_partition=has_records and keeps_partitions is not False)
         elif separator and separator in line:
             own_key, value = line.split(separator, 1)
             record = InputRecord(value, own_key, headers, partition)
@@ -232,6 +244,8 @@ class ChunkConverter:
         stored = target.convert_parsed(table, schema)  # Arrow cannot take the rows of every declared type.
         if chunk.format != "json":  # Only that format keeps the partitions of the records.
             return [StoredRows(self._options.partition, numbers, stored)]
+        if self._options.checks_partitions(chunk, target):
+            copied_partitions.check_rows(target, records, stored, chunk.places.at)
         positions: defaultdict[int | None, list[int]] = defaultdict(list)
         for index, record in enumerate(records.values()):
             positions[record.partition].append(index)

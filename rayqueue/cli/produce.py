@@ -73,6 +73,13 @@ def _parse_header(text: str) -> tuple[str, bytes]:
     metavar="N",
     help="Send every record to this partition. Default: the topic's partitioner chooses.",
 )
+@click.option(
+    "--keep-partitions/--repartition",
+    "keeps_partitions",
+    default=None,
+    help="With --input-format json, keep the partition of each record, or let the topic's partitioner choose. "
+    "Default: keep it, but stop if a compacted topic routes the record's key to another partition.",
+)
 @input_format_option(
     "Format of the input. With lines, each line of text is a value. With raw, the bytes up to each LF are a value, "
     "without any conversion. With json, each object has the fields value, key, headers, partition and timestamp, as "
@@ -108,6 +115,7 @@ def produce(
     key_separator: bytes | None,
     headers: list[tuple[str, bytes | None]],
     partition: int | None,
+    keeps_partitions: bool | None,
     input_format: str | None,
     reader_options: dict[str, Any],
     columns: str | None,
@@ -194,7 +202,7 @@ def produce(
     producer = InternalProducer(
         {**settings, "client.id": "rayqueue-cli", "acks": acks, "compression.type": compression, "linger.ms": 5}
     )
-    options = RecordOptions(key, key_separator, headers or None, partition)
+    options = RecordOptions(key, key_separator, headers or None, partition, keeps_partitions)
     with progress_bar("Producing", None, enabled=not is_interactive and not quiet) as advance:
         sender: Sender[Any]
         if schema.typed:

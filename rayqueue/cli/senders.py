@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from rayqueue.cli import output
+from rayqueue.cli import copied_partitions, output
 from rayqueue.cli.input_parsers import ChunkConverter, InvalidRow, RecordOptions, StoredRows, parse_records
 from rayqueue.cli.inputs import Chunk, LineChunk, Places
 from rayqueue.client.producer.batches import BatchSlice
@@ -149,7 +149,11 @@ class RecordSender(Sender["RecordFuture"]):
     def _send(self, chunk: Chunk) -> None:
         produce = self._producer.produce
         pending = self._pending
-        for _, record in parse_records(chunk, self._schema, self._options):
+        target, _ = self._producer.call_core(self._producer.core.find_topic, self._topic)
+        checks_partitions = self._options.checks_partitions(chunk, target)
+        for number, record in parse_records(chunk, self._schema, self._options):
+            if checks_partitions:
+                copied_partitions.check_record(target, record, chunk.places.at(number))
             pending.append(
                 produce(self._topic, record.value, record.key, record.partition, record.headers, record.timestamp)
             )

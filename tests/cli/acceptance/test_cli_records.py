@@ -299,3 +299,35 @@ def test_interrupted_parquet_export_keeps_the_earlier_file(cli, topic, tmp_path)
         assert process.wait() == 128 + signal.SIGINT
     assert path.read_text() == "earlier"
     pq.read_metadata(partial)  # Raises an error if the file is incomplete.
+
+
+@pytest.mark.parametrize("is_typed", [False, True])
+def test_copy_does_not_leave_a_key_of_a_compacted_topic_in_another_partition(cli, env, is_typed):
+    def create(partitions):
+        name = unique_name("users")
+        schema = ["--schema", "user:string,n:int64", "--key-column", "user"] if is_typed else []
+        cli("topic", "create", name, "--partitions", partitions, "-c", "cleanup.policy=compact", *schema)
+        return name
+
+    def write(topic):
+        lines = [json.dumps({"user": f"u{n}", "n": n}) if is_typed else f"u{n}:{n}" for n in range(10)]
+        cli("topic", "produce", topic, *([] if is_typed else ["-K", ":"]), input="\n".join(lines))
+
+    def places(topic):
+        records = map(json.loads, cli.lines("topic", "consume", topic, "-e", "--json"))
+        return {(record["value"]["user"] if is_typed else record["key"], record["partition"]) for record in records}
+
+    source, same, larger, kept = map(create, (2, 2, 4, 4))
+    write(source)
+    exported = cli("topic", "consume", source, "-e", "--json").stdout
+
+    def copy(topic, *options, status=0):
+        return cli("topic", "produce", topic, "--input-format", "json", *options, input=exported, status=status)
+
+    copy(same)
+    copy(kept, "--keep-partitions")
+    assert places(same) == places(kept) == places(source)
+    assert "--repartition" in copy(larger, status=FAILURE).stderr
+    copy(larger, "--repartition")
+    write(larger)
+    assert len(places(larger)) == 10 and places(larger) != places(source)
