@@ -15,12 +15,13 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import ray
 from ray.util.scheduling_strategies import NodeAffinitySchedulingStrategy
 
 from rayqueue.actors.runtime.cpus import usable_cpus
 from rayqueue.common.metadata.voter import Voter
-from rayqueue.common.protocol.features import THIS_RELEASE
+from rayqueue.common.protocol.features import THIS_RELEASE, Release
 from rayqueue.common.ray import named_actors
 from rayqueue.common.ray.plain_data import arguments_from_plain, result_from_plain, to_plain
 from rayqueue.common.util.dependencies import find_problems_of_node
@@ -82,8 +83,23 @@ def call_on_node(node: RayNode, python_path: str, function: Callable[..., Any], 
 # The node's side
 
 
-def inspect_installation(data_dir: str, ray_cpus: float, locked_id: int | None) -> dict[str, Any]:
-    """Returns the part of a probe's result that needs rayqueue.
+class Installation(msgspec.Struct):
+    """The part of a probe's result that needs rayqueue. The other fields are those of `NodeReport`.
+
+    Attributes:
+        unsupported: The reason why the release cannot open the data directory, or "".
+    """
+
+    release: Release
+    usable_cpus: int = 1
+    missing_dependencies: dict[str, str] = {}
+    unsupported: str = ""
+    token: str = ""
+    member_token: str = ""
+
+
+def inspect_installation(data_dir: str, ray_cpus: float, locked_id: int | None) -> Installation:
+    """Checks whether this node's release can use a data directory, and reads the tokens in it.
 
     Args:
         data_dir: The absolute path of the data directory.
@@ -94,20 +110,15 @@ def inspect_installation(data_dir: str, ray_cpus: float, locked_id: int | None) 
     # The caller holds this lock. If this node gets it too, two processes could write the same log.
     if locked_id is not None and can_lock(str(root / f"coordinator-{locked_id}" / "lock")):
         raise ValueError(f"It is a copy, or the locks of another node do not apply to it. {LOCK_ADVICE}")
-    result = {
-        "levels": (THIS_RELEASE.min_level, THIS_RELEASE.max_level),
-        "usable_cpus": usable_cpus(ray_cpus),
-        "missing_dependencies": find_problems_of_node(),
-    }
+    found = Installation(THIS_RELEASE, usable_cpus(ray_cpus), find_problems_of_node())
     try:
         data_files.check_data_dir(root)
     except UnsupportedVersion as error:
-        return {**result, "unsupported": str(error)}
-    return {
-        **result,
-        "token": data_files.read_token(root / data_files.CLIENT_TOKEN_FILE),
-        "member_token": data_files.read_token(root / data_files.MEMBER_TOKEN_FILE),
-    }
+        found.unsupported = str(error)
+    else:
+        found.token = data_files.read_token(root / data_files.CLIENT_TOKEN_FILE)
+        found.member_token = data_files.read_token(root / data_files.MEMBER_TOKEN_FILE)
+    return found
 
 
 def set_aside_directory(data_dir: str, voter: Voter) -> bool:

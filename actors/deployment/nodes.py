@@ -17,6 +17,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import ray
 import ray.exceptions
 
@@ -29,6 +30,7 @@ from rayqueue.common.metadata.voter import Voter
 from rayqueue.common.protocol.features import THIS_RELEASE, Release
 from rayqueue.common.ray import environments, private
 from rayqueue.common.ray.environments import HEAD_RESOURCE
+from rayqueue.common.ray.plain_data import from_plain
 from rayqueue.common.util.error_text import first_line
 from rayqueue.errors import (
     BrokerNotAvailable,
@@ -266,7 +268,7 @@ def start_probe(node: NodeReport, data_dir: str, python_path: str, caller: Voter
         except Exception as error:
             return {**result, "import_error": f"{type(error).__name__}: {error}"}
         locked_id = locked[0] if locked and locked in coordinators.items() else None
-        return result | run("inspect_installation", str(root), ray_cpus, locked_id)
+        return {**result, "installation": run("inspect_installation", str(root), ray_cpus, locked_id)}
 
     return run_on_node(node.node_id, python_path, probe_node, data_dir, node.ray_cpus)
 
@@ -289,11 +291,11 @@ def probe_result(task: Any, node: NodeReport, data_dir: str) -> NodeReport:
         return dataclasses.replace(node, error=BrokerNotAvailable(f"No response from node {node}: {first_line(error)}"))
     version = result.pop("version", "")
     import_error = result.pop("import_error", "")
-    unsupported = result.pop("unsupported", "")
     if import_error:
         finding = f"cannot import rayqueue {version}".rstrip() + f" ({import_error})"
     else:
-        release = Release(version, *result.pop("levels"))
+        result |= msgspec.structs.asdict(from_plain(result.pop("installation"), node_tasks.Installation))
+        release, unsupported = result.pop("release"), result.pop("unsupported")
         shares_level = release.min_level <= THIS_RELEASE.max_level and THIS_RELEASE.min_level <= release.max_level
         is_compatible = shares_level and not release.is_outdated
         result["has_node_monitor"] = is_compatible

@@ -13,7 +13,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Any, NoReturn
+from typing import Any
 
 import ray
 import ray.exceptions
@@ -331,15 +331,18 @@ class Dispatcher:
     def call(self, caller: Any, method: str, arguments: Sequence[Any]) -> Any:
         """Serves `named_actors.invoke`, and returns the argument of `named_actors.open_response`."""
         if (release := from_plain(caller, Release)).is_outdated:
-            raise outdated_client_error(release.version)
+            return self.refuse(release.version)
         if not hasattr(self._kind, method):  # The caller runs a newer release.
             raise UnsupportedVersion(f"The cluster's release does not support {method}. Run 'rayqueue upgrade'.")
         function = getattr(self._kind, method)
         return to_plain([THIS_RELEASE, function(self._methods, *arguments_from_plain(function, arguments))])
 
-    def refuse(self) -> NoReturn:
-        """Refuses a caller that does not name its release, as the handshake of a connection does."""
-        raise outdated_client_error(RELEASES_WITHOUT_HANDSHAKE)
+    def refuse(self, version: str = RELEASES_WITHOUT_HANDSHAKE) -> str:
+        """Returns the response for a caller whose release is too old, or that does not name its release.
+
+        It is not an exception, because a shutdown ignores a failed call and then kills the actor.
+        """
+        return str(outdated_client_error(version))
 
 
 def _ray_class(kind: str) -> Any:
@@ -358,8 +361,8 @@ def _ray_class(kind: str) -> Any:
         def call(self, caller: Any, method: str, arguments: list[Any]) -> Any:
             return self._dispatcher.call(caller, method, arguments)
 
-        def invoke(self, *_: Any) -> None:
-            self._dispatcher.refuse()
+        def invoke(self, *_: Any) -> str:
+            return self._dispatcher.refuse()
 
     RayActor.__name__ = RayActor.__qualname__ = kind
     return ray.remote(RayActor)
@@ -430,7 +433,7 @@ def call(handle: Any, method: str, *args: Any, timeout_s: float = CALL_TIMEOUT_S
         RayQueueError: The method raised this error.
         RequestTimeout: The actor did not respond in time.
         BrokerNotAvailable: The actor is dead or restarting.
-        UnsupportedVersion: The actor runs a release that is too old.
+        UnsupportedVersion: The release of the actor or of this process is too old for the other one.
     """
     return _read_response(method, result(invoke(handle, method, *args), method, timeout_s))
 
@@ -441,7 +444,7 @@ def call_all(handles: dict[str, Any], method: str, *args: Any, timeout_s: float,
     Failures are logged at `level`. An actor that is dead or restarting is expected, so it is logged only for debugging.
 
     Raises:
-        UnsupportedVersion: An actor runs a release that is too old.
+        UnsupportedVersion: The release of an actor or of this process is too old for the other one.
     """
     references = {name: invoke(handle, method, *args) for name, handle in handles.items()}
     deadline = time.monotonic() + timeout_s

@@ -1,4 +1,8 @@
-"""The blocking admin client. `rayqueue.aio.AdminClient` is its asyncio counterpart."""
+"""The blocking admin client. `rayqueue.aio.AdminClient` is its asyncio counterpart.
+
+The other modules of this package are the operations that read or write records, so they need a consumer or a producer.
+An operation that only sends requests belongs in `rayqueue.client.admin`.
+"""
 
 from __future__ import annotations
 

@@ -6,9 +6,13 @@ object contains, add it here.
 
 from __future__ import annotations
 
+import importlib
 import pickle
 import pkgutil
+from types import ModuleType
 from typing import Any
+
+from rayqueue.common.util.private_pickling import IMPORT_MODULE
 
 # The key is the start of a stored module's name. The first matching key applies.
 _PACKAGES = {
@@ -56,7 +60,22 @@ class StoredUnpickler(pickle.Unpickler):
     def find_class(self, module: str, name: str) -> Any:
         if (module, name) == ("pkgutil", "resolve_name"):
             return _resolve_name
+        if name == IMPORT_MODULE and module.rpartition(".")[2] == "cloudpickle":
+            return _import_module
         return super().find_class(current_module(module, name), name)
+
+
+def _import_module(module: str) -> ModuleType | None:
+    """Replaces the function with which cloudpickle loads a module. Returns None for a former module of rayqueue.
+
+    If a function uses `rayqueue` and an attribute `config`, its pickle imports `rayqueue.config` as a precaution.
+    """
+    try:
+        return importlib.import_module(current_module(module, ""))
+    except ModuleNotFoundError as error:
+        if not str(error.name).startswith("rayqueue."):
+            raise
+        return None
 
 
 def _resolve_name(path: str) -> Any:

@@ -16,6 +16,7 @@ import rayqueue
 from rayqueue.actors.deployment.nodes import NodeReport
 from rayqueue.actors.deployment.ray_actors import ACTOR_KINDS, Dispatcher
 from rayqueue.common.config.broker import BrokerConfig, LiveConfig
+from rayqueue.common.protocol.api import ApiMessage
 from rayqueue.common.protocol.features import THIS_RELEASE, Release
 from rayqueue.common.ray.named_actors import open_response
 from rayqueue.common.ray.plain_data import from_plain, to_plain
@@ -57,6 +58,28 @@ def through_ray(value, annotation):
 @pytest.mark.parametrize(("sent", "received"), [(Report, OtherReport), (Options, OtherOptions)])
 def test_receiver_ignores_unknown_fields_and_defaults_missing_ones(sent, received):
     assert through_ray({1: [sent("a", 3)]}, dict[int, list[received]]) == {1: [received("a")]}
+
+
+class Message(ApiMessage):
+    name: str
+
+
+class Tagged(ApiMessage, tag=1):
+    message: Message | None
+
+
+class OtherTagged(ApiMessage, tag=2):
+    pass
+
+
+@dataclass
+class Nested:
+    values: dict[int, list[tuple[str, Tagged | OtherTagged]]]
+
+
+def test_receiver_ignores_the_fields_that_a_later_release_appends_to_a_message():
+    sent = {"values": {1: [("a", [1, ["b", "later"], "later"]), ("c", [2, "later"])]}}
+    assert from_plain(sent, Nested) == Nested({1: [("a", Tagged(Message("b"))), ("c", OtherTagged())]})
 
 
 def test_settings_keep_their_values_and_types():
@@ -115,7 +138,7 @@ def test_actor_refuses_an_outdated_caller_and_an_unknown_method(monkeypatch):
     actor, arguments = Dispatcher("Counter", to_plain([Options("a", 1)])), to_plain([Report("b", 2)])
     for caller, method in ((OUTDATED, "add"), (THIS_RELEASE, "subtract")):
         with pytest.raises(UnsupportedVersion):
-            actor.call(to_plain(caller), method, arguments)
+            open_response(actor.call(to_plain(caller), method, arguments))
     assert open_response(actor.call(to_plain(THIS_RELEASE), "add", arguments)) == 3
 
 

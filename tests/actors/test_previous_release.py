@@ -89,6 +89,7 @@ def test_work_of_the_previous_release_continues_from_its_directory_and_from_its_
     kill_stages([application.ROWS])
     rayqueue.start(NAME, data_dir=data_dir)
     assert_names_both_releases(old.command("topic", "list", "--name", NAME, status=1))
+    assert_names_both_releases(old.command("shutdown", "--name", NAME, status=1))
     application.run_round(NAME, files, "", number=1)
     kill_stages()
     rayqueue.shutdown(NAME, timeout_s=0)

@@ -77,7 +77,8 @@ def test_shared_file_system_does_not_stand_in_for_the_selected_nodes():
 @pytest.mark.parametrize(("version", "is_usable"), [("0.8.0", False), ("0.9.0", True), ("0.10.0.dev0", True)])
 def test_node_with_an_outdated_release_is_not_usable(monkeypatch, version, is_usable):
     monkeypatch.setattr(nodes.ray, "get", lambda task, timeout: task)
-    probe = {"version": version, "levels": (THIS_RELEASE.min_level, THIS_RELEASE.max_level)}
+    release = [version, THIS_RELEASE.min_level, THIS_RELEASE.max_level]
+    probe = {"version": version, "installation": {"release": release, "field_of_a_later_release": 1}}
     assert nodes.probe_result(probe, replace(node("a", 0), is_usable=False), "data").is_usable is is_usable
 
 

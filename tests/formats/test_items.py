@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import json
+import sys
 import zipfile
 from pathlib import Path
+from types import ModuleType, SimpleNamespace
 
 import pyarrow as pa
 import pytest
+from ray import cloudpickle
 from ray.data.extensions import ArrowPythonObjectType
 
 import rayqueue
@@ -46,3 +49,13 @@ def test_column_of_python_objects_has_a_class_by_its_stored_path(env):
     env.default_producer.produce_batch(topic, table).result()
     (message,) = env.consumer(topic, stop_at="latest", allow_pickle=True)
     assert message.value["range"] == rayqueue.TopicRange("clicks", {0: [(1, 2)]})
+
+
+@pytest.mark.parametrize("attribute", ["config", "net"])
+def test_function_that_seems_to_use_a_former_module_is_loaded(monkeypatch, attribute):
+    function = eval(f"lambda job: (rayqueue.Queue, job.{attribute})", {"rayqueue": rayqueue, "__name__": "__main__"})
+    with monkeypatch.context() as former_release:
+        former_release.setitem(sys.modules, f"rayqueue.{attribute}", ModuleType(f"rayqueue.{attribute}"))
+        stored = cloudpickle.dumps(function)
+    assert f"rayqueue.{attribute}".encode() in stored
+    assert unpickle(stored)(SimpleNamespace(**{attribute: 1})) == (rayqueue.Queue, 1)

@@ -206,7 +206,9 @@ def invoke(handle: Any, method: str, *args: Any) -> Any:
 
 
 def open_response(response: Any) -> Any:
-    """Returns the plain result in an actor's response. Raises `UnsupportedVersion` if its release is too old."""
+    """Returns the plain result in an actor's response. Raises `UnsupportedVersion` if either release is too old."""
+    if isinstance(response, str):
+        raise UnsupportedVersion(response)
     release, plain_result = from_plain(response, tuple[Release, Any])
     if release.is_outdated:
         raise outdated_cluster_error(release.version)
@@ -251,8 +253,6 @@ def first_overview(coordinators: list[Any], timeout_s: float) -> Any:
             # In an async actor, `ray.get` prints a warning, even on another thread than that of the event loop.
             with _translating_errors("overview"):
                 response = done[0].future().result()
-        except UnsupportedVersion:  # This process is too old for the cluster.
-            raise
         except RayQueueError as error:
             reason = str(error)
             continue

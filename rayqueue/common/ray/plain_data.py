@@ -18,8 +18,11 @@ from collections.abc import Callable, Sequence
 from typing import Any, get_type_hints
 
 import msgspec
+import msgspec.inspect as info
 
 from rayqueue.errors import RayQueueError, from_code
+
+_type_info = functools.cache(info.type_info)
 
 
 def to_plain(value: Any) -> Any:
@@ -29,7 +32,32 @@ def to_plain(value: Any) -> Any:
 
 def from_plain[T](data: Any, annotation: type[T]) -> T:
     """Reverses `to_plain` for a value of this type."""
-    return msgspec.convert(data, annotation, builtin_types=[bytes], dec_hook=lambda _, error: from_code(*error))
+    known = _without_unknown_fields(data, _type_info(annotation))
+    return msgspec.convert(known, annotation, builtin_types=[bytes], dec_hook=lambda _, error: from_code(*error))
+
+
+def _without_unknown_fields(data: Any, kind: info.Type) -> Any:
+    """Removes the fields that a later release has appended to an RPC's message, which is an array that forbids them."""
+    if not data or not isinstance(data, (list, tuple, dict)):
+        return data
+    match kind, data:
+        case info.Metadata(), _:
+            return _without_unknown_fields(data, kind.type)
+        case info.UnionType(), _:  # msgspec allows only unions in which the data matches one member.
+            return functools.reduce(_without_unknown_fields, kind.types, data)
+        case info.StructType(array_like=True), list() | tuple() if kind.tag in (None, data[0]):
+            tag = data[:0] if kind.tag is None else data[:1]
+            return [*tag, *map(_without_unknown_fields, data[len(tag) :], (field.type for field in kind.fields))]
+        case info.StructType() | info.DataclassType(), dict():
+            types = {field.encode_name: field.type for field in kind.fields}
+            return {name: _without_unknown_fields(one, types.get(name, info.AnyType())) for name, one in data.items()}
+        case info.DictType(), dict():
+            return {key: _without_unknown_fields(one, kind.value_type) for key, one in data.items()}
+        case info.CollectionType(), list() | tuple():
+            return [_without_unknown_fields(one, kind.item_type) for one in data]
+        case info.TupleType(), list() | tuple() if len(data) == len(kind.item_types):
+            return list(map(_without_unknown_fields, data, kind.item_types))
+    return data
 
 
 def _convert_other(value: object) -> object:

@@ -13,6 +13,7 @@ from typing import Any
 MAKE_CLASS = "_make_skeleton_class"
 MAKE_ENUM = "_make_skeleton_enum"
 SET_CLASS_STATE = "_class_setstate"
+IMPORT_MODULE = "subimport"
 BUILTIN_TYPE = "_builtin_type"
 
 PRIVATE_NAMES = (

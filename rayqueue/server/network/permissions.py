@@ -446,7 +446,7 @@ PERMISSIONS: dict[Api[Any, Any], Permission] = {
     tiering.LIST_STORED_TOPICS: Permission(_cluster(ALTER)),  # The brokers read any location with their credentials.
     tiering.REBUILD_MANIFESTS: Permission(_named_topic(ALTER), audit=_fields("name")),
     tiering.LIST_REMOTE_FILES: Permission(_named_topic(READ)),
-    # The schema registry. The handlers apply the rules of `server.registry.access`.
+    # The schema registry. The handlers apply the rules of `server.schema_registry.access`.
     registry.GET_SCHEMA: Permission(_nothing),
     registry.LIST_SUBJECTS: Permission(_nothing),
     registry.DESCRIBE_SUBJECT: Permission(_nothing),
