@@ -22,7 +22,7 @@ import msgspec.inspect as info
 
 from rayqueue.errors import RayQueueError, from_code
 
-_type_info = functools.cache(info.type_info)
+_type_info: Callable[[Any], info.Type] = functools.cache(info.type_info)
 
 
 def to_plain(value: Any) -> Any:
