@@ -90,6 +90,7 @@ def test_handle_does_not_shut_down_the_cluster_of_another_program_with_its_name(
     monkeypatch.setattr(cluster, "is_ray_initialized", lambda: False)
     monkeypatch.setattr(ray_session, "other_programs", lambda: {"host:1": 1})
     monkeypatch.setattr(lookup, "overview", lambda _: overview(running_id))
+    monkeypatch.setattr(cluster, "from_plain", lambda found, _: found)
     monkeypatch.setattr(cluster, "shutdown", lambda name, _: stopped.append(name))
     with cluster.Cluster(overview("mine")):
         pass

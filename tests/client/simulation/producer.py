@@ -316,10 +316,10 @@ class SimulatedProducer(BaseProducer[Any]):
         assert task.done
         return task.result()
 
-    def _call(self, call: Callable[[], Any]) -> Any:
+    def _call(self, call: Callable[..., Any], *arguments: Any) -> Any:
         while True:
             try:
-                return call()
+                return call(*arguments)
             except WouldBlock as blocked:
                 # The wait runs on the I/O thread, which receives no signals.
                 signal_hook = sys.getprofile()
@@ -340,7 +340,7 @@ class SimulatedProducer(BaseProducer[Any]):
         for part in self.prepare_parts(values, key, partition):
             if (batch := self.core.add_table(part)) is None:
                 batch = self.batch_of(part)
-                self._call(partial(self.core.append, batch))
+                self._call(self.core.append, batch)
             queued.append((batch, part))
         return BatchFuture(TOPIC, queued)
 
@@ -351,7 +351,7 @@ class SimulatedProducer(BaseProducer[Any]):
         topic, _ = self._call(lambda: self.core.find_topic(TOPIC, partition))
         keys = key if isinstance(key, list) else values if key is VALUE_AS_KEY else [key] * len(values)
         table = pa.table({"value": values, "key": pa.array(keys, pa.binary())})
-        return self._call(partial(self.core.prepare_table, topic, table, None, partition))
+        return self._call(self.core.prepare_table, topic, table, None, partition)
 
     def prepare_table(self, *arguments: Any) -> list[TopicBatch]:
         """Returns a batch for each result of `prepare_parts`."""
