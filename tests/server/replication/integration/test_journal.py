@@ -20,7 +20,7 @@ from rayqueue import errors
 from rayqueue.actors.runtime.actor import Actor
 from rayqueue.cli.log import log_commands
 from rayqueue.common.health import disks
-from rayqueue.server.replication import journal
+from rayqueue.server.replication import context, journal
 from rayqueue.testing import InProcessCluster, wait_until
 from rayqueue.testing.faulty_disk import FaultyDisk
 from tests.support.env import TIMEOUT, Env
@@ -105,7 +105,8 @@ class Writer:
         assert sorted(env.read_numbers(self.topic)) == list(range(self.count))
 
 
-def test_one_fsync_serves_many_partitions_and_a_large_append_syncs_its_segment(start_cluster, disk):
+def test_one_fsync_serves_many_partitions_and_a_large_append_syncs_its_segment(start_cluster, disk, monkeypatch):
+    monkeypatch.setattr(context, "WRITE_SLICE_S", TIMEOUT)  # A busy machine would divide the round by its time.
     env = start_cluster()
     writer = Writer(env, disk, partitions=50).write_until_journaled()
     assert [is_journal(path) for path in disk.syncs_during(writer.write_round)] == [True]
