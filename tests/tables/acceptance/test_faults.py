@@ -73,6 +73,7 @@ def test_view_loads_again_if_the_cleaner_has_removed_an_unread_tombstone(env):
             process.kill()
 
 
+@pytest.mark.timeout(300)  # The readers share their process with a cleaner that never rests.
 def test_readers_never_omit_a_key_or_go_back_while_the_cleaner_runs(env, read, open_view):
     topic = accounts_topic(env, 2, EAGER_CLEANER)
     users = [f"user {number}" for number in range(30)]

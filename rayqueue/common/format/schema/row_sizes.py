@@ -44,30 +44,26 @@ def row_sizes(columns: Sequence[pa.Array], value_size: ValueSize = stored_size, 
     rows = np.arange(len(columns[0]) + 1, dtype=np.int64)
     fixed_size = 0.0
     ends = np.zeros(len(rows))
-
-    def add(array: pa.Array, bounds: npt.NDArray[np.int64]) -> None:
-        """Adds the values from `bounds[row]` up to `bounds[row + 1]` to each row."""
-        nonlocal fixed_size
+    # Each array adds its values from `bounds[row]` up to `bounds[row + 1]` to each row.
+    pending = [(column, rows) for column in columns]
+    while pending:
+        array, bounds = pending.pop()
         kind = array.type
         if bounds is rows:
             fixed_size += value_size(kind)
         else:
             np.add(ends, bounds * float(value_size(kind)), out=ends)
         if pa.types.is_struct(kind):
-            for index in range(kind.num_fields):
-                add(array.field(index), bounds)
+            pending += [(array.field(index), bounds) for index in range(kind.num_fields)]
         elif pa.types.is_fixed_size_list(kind):
-            add(array.values, (bounds + array.offset) * kind.list_size)
+            pending.append((array.values, (bounds + array.offset) * kind.list_size))
         elif pa.types.is_nested(kind):
             if len(array.values):
-                add(array.values, value_offsets(array)[bounds])
+                pending.append((array.values, value_offsets(array)[bounds]))
         elif _has_variable_bytes(kind):
             offsets = value_offsets(array)
             if offsets[0] != offsets[-1]:
                 np.add(ends, (offsets if bounds is rows else offsets[bounds]) * float(byte_size), out=ends)
-
-    for column in columns:
-        add(column, rows)
     return np.diff(ends) + fixed_size
 
 
