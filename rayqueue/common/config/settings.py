@@ -136,7 +136,7 @@ def setting(
     return dataclasses.field(
         default=default,
         repr=not secret,
-        metadata={"setting": (default, check, doc, aliases, convert_alias, secret, scope, level)},
+        metadata={"setting": (check, doc, aliases, convert_alias, secret, scope, level)},
     )
 
 
@@ -162,7 +162,7 @@ class Config:
     def settings(cls) -> dict[str, Setting]:
         """Returns the declarations, by dotted name."""
         declared = [
-            Setting(field.name.replace("_", "."), *field.metadata["setting"])
+            Setting(field.name.replace("_", "."), field.default, *field.metadata["setting"])
             for field in dataclasses.fields(cls)
             if "setting" in field.metadata
         ]
