@@ -204,9 +204,9 @@ test: $(TEST)
 	@$(report_extension)
 	$(PYTEST) -n $(JOBS) -rfE $(ARGS)
 
-# One process runs the tests that need Ray, and the others run the rest.
+# One process runs the tests that need Ray, and the others run the rest. On busy cores, many of them can take a minute.
 test-slow: $(DEV)
-	$(PYTEST) -n $(JOBS) -m "slow and not soak" $(ARGS)
+	$(PYTEST) -n $(JOBS) -m "slow and not soak" --timeout 300 $(ARGS)
 	$(if $(ARGS),,$(MAKE) --no-print-directory test-asyncio)
 
 # The first list tests the clients. The second one tests the servers, so only `make soak` repeats it with the asyncio

@@ -157,8 +157,12 @@ def pytest_runtest_call() -> None:
 
 @functools.cache
 def needs_ray(path: Path) -> bool:
-    """Returns whether a test file uses the shared Ray instance, or starts one that a concurrent test would join."""
-    return re.search(r"\b(ray_connection|ray_address|cluster_utils)\b", path.read_text()) is not None
+    """Returns whether a test file uses the shared Ray instance, or would disturb a concurrent test that does.
+
+    Such a test could join another Ray instance. It could also take the port that `rayqueue start` prefers, while the
+    file's cluster is stopped and expects to get it back.
+    """
+    return re.search(r'\b(ray_connection|ray_address|cluster_utils)\b|COMMAND, "start"', path.read_text()) is not None
 
 
 def forks(path: Path) -> bool:
