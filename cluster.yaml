@@ -136,7 +136,7 @@ setup_commands:
     ~/uv-venv/bin/pip install --quiet uv
   - ~/uv-venv/bin/uv run --no-project --python 3.14 python -m venv ~/rayqueue-venv
   - PIP_CONSTRAINT=~/rayqueue-constraints.txt PIP_BUILD_CONSTRAINT=~/rayqueue-constraints.txt
-    ~/rayqueue-venv/bin/pip install --quiet "$HOME/rayqueue-dist/rayqueue-0.9.0.dev0.tar.gz[all]"
+    ~/rayqueue-venv/bin/pip install --quiet "$HOME/rayqueue-dist/rayqueue-0.9.0.tar.gz[all]"
   - grep -q rayqueue-venv ~/.bashrc || echo 'export PATH="$HOME/rayqueue-venv/bin:$PATH"' >> ~/.bashrc
 
 head_setup_commands:

@@ -1,7 +1,7 @@
 # The image of all pods in this directory. We have not built it. Run these commands in the repository:
 #
 #   make wheel
-#   docker build --file deploy/Dockerfile --tag registry.example.com/rayqueue:0.9.0.dev0 .
+#   docker build --file deploy/Dockerfile --tag registry.example.com/rayqueue:0.9.0 .
 #
 # If you choose another version of Ray, also change rayVersion in the manifests.
 FROM rayproject/ray:2.61.0-py314
@@ -14,10 +14,10 @@ RUN apt-get update && apt-get install --yes --no-install-recommends g++ && rm -r
 USER 1000
 
 # The image keeps its own version of Ray, and the other dependencies get the versions in constraints.txt.
-COPY dist/rayqueue-0.9.0.dev0.tar.gz constraints.txt /tmp/
+COPY dist/rayqueue-0.9.0.tar.gz constraints.txt /tmp/
 RUN { grep -v ^ray== /tmp/constraints.txt; pip list --format=freeze | grep ^ray==; } > /tmp/image-constraints.txt \
     && PIP_CONSTRAINT=/tmp/image-constraints.txt PIP_BUILD_CONSTRAINT=/tmp/image-constraints.txt RAYQUEUE_CODEC=compiled \
-       pip install --no-cache-dir "rayqueue[all] @ file:///tmp/rayqueue-0.9.0.dev0.tar.gz"
+       pip install --no-cache-dir "rayqueue[all] @ file:///tmp/rayqueue-0.9.0.tar.gz"
 
 # Replace the Python programs with your own.
 WORKDIR /app

@@ -198,7 +198,7 @@ spec:
             emptyDir: {}
         containers:
           - name: ray
-            image: &image registry.example.com/rayqueue:0.9.0.dev0
+            image: &image registry.example.com/rayqueue:0.9.0
             # boot.sh runs in the background, so its failures do not end the head. `exec` lets Ray receive SIGTERM.
             command: [bash, -c]
             args:

@@ -33,7 +33,7 @@ spec:
               emptyDir: {}
           containers:
             - name: ray
-              image: registry.example.com/rayqueue:0.9.0.dev0
+              image: registry.example.com/rayqueue:0.9.0
               # `exec` lets Ray receive SIGTERM, so that a deleted or suspended job also takes its last backup.
               command: [bash, -c]
               args:

@@ -20,7 +20,7 @@ spec:
           terminationGracePeriodSeconds: 60  # Ray drains a node for up to 30 seconds.
           containers:
             - name: ray
-              image: registry.example.com/rayqueue:0.9.0.dev0
+              image: registry.example.com/rayqueue:0.9.0
               envFrom:
                 - configMapRef: {name: rayqueue-address}
                 - secretRef: {name: rayqueue-token}

@@ -29,6 +29,7 @@ DIRECTORY = Path(__file__).parent
 # The SHA-256 of the file of each release. Add a line at a release, and never change one.
 DIGESTS = {
     "0.8.0": "a0d03018693088dcffe7f890115d08ac315bf94091022d73dfc0b98ae329afc1",
+    "0.9.0": "ab8414a22f80e4142ae896d0027b3a3f3d169a61e483cff96d6b7a3673f3efda",
 }
 # No process serves both of these RPCs, and their key is published.
 SHARED_KEYS = {10_400: ["InitTransactions", "Raft"]}
@@ -155,11 +156,11 @@ def _rule_broken_by_change(name: str, published: str, current: str | None, previ
 
 def _rule_broken_by_addition(release: PublishedRelease, name: str, text: str) -> Rule | None:
     level = _LEVEL.match(text)
-    # A release that needs a shutdown never reads what the code writes, because there is no way back to it.
+    # A release that needs a shutdown neither reads what the code writes nor calls its RPCs.
     if level and release.is_peer and int(level[1]) <= release.feature_level:
         return Rule.OLD_LEVEL
     version = re.fullmatch(r"request \d+ \w+, version (\d+)", name)
-    if version and int(version[1]) <= release.rpc_version:
+    if version and release.is_peer and int(version[1]) <= release.rpc_version:
         return Rule.OLD_RPC_VERSION
     owner, is_field, _ = name.partition(FIELD)
     if is_field and owner in release.layouts:

@@ -9,6 +9,8 @@ import tempfile
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.support.env import Env
+
 
 @dataclass(frozen=True)
 class Sample:
@@ -27,6 +29,11 @@ class Sample:
     def directory(self) -> Path:
         """The unpacked files, which all tests of this process share. A test must change only a copy of them."""
         return Path(_unpack(self.archive).name)
+
+
+def damaged_replicas(env: Env) -> list[int]:
+    """Returns the brokers with a damaged replica in a sample's crashed cluster."""
+    return next(topic for topic in env.admin.describe_health().topics if topic.name == "damaged").partitions[0].damaged
 
 
 @functools.cache

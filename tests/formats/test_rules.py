@@ -133,6 +133,11 @@ def test_new_rpc_needs_a_version_that_is_not_published():
     assert broken_rules([], request(NAME)[1:]) == set()
 
 
+def test_release_that_needs_a_shutdown_does_not_restrict_the_versions_of_rpcs():
+    release = PublishedRelease("0.8.0", feature_level=5, rpc_version=7, layouts={})
+    assert rules.violations([release], dict(request(NAME))) == []
+
+
 def test_further_rpc_with_an_existing_key_is_found():
     for key in (10_400, 10_500):
         assert "Another" in rules.shared_keys([*native_apis(), Api(key, "Another", Empty, Empty)])[key]

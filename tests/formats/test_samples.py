@@ -42,7 +42,7 @@ from rayqueue.server.raft.log import RaftLog
 from rayqueue.server.raft.storage import RaftStorage, read_state
 from rayqueue.server.share.active_partition import ShareServices
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.formats.samples import Sample
+from tests.formats.samples import Sample, damaged_replicas
 from tests.pipelines.sources.integration.support import file_source
 from tests.pipelines.stages.integration.support import running
 from tests.server.backlog.support import expect_start
@@ -55,6 +55,8 @@ SAMPLE_0_5 = Sample("0.5")
 SAMPLE_0_6 = Sample("0.6")
 SAMPLE_0_7 = Sample("0.7")
 SAMPLE_0_8 = Sample("0.8")
+SAMPLE_0_9 = Sample("0.9")
+SAMPLES = [SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8, SAMPLE_0_9]
 BUCKETS = {"s3://sample": "store", "s3://backup": "backup"}
 METADATA_LOG = Path("cluster", "coordinator-0", "metadata")
 TIMESTAMP = 4_102_444_800_000
@@ -78,7 +80,11 @@ RECORDS = {
 }
 
 
-@pytest.fixture(params=[SAMPLE_0_2, SAMPLE_0_3, SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
+def since(first: Sample) -> list[Sample]:
+    return SAMPLES[SAMPLES.index(first) :]
+
+
+@pytest.fixture(params=SAMPLES, ids=str)
 def sample(request: pytest.FixtureRequest) -> Sample:
     return request.param
 
@@ -335,7 +341,39 @@ class TestRelease08(TestRelease07):
         assert sorted(checkpoint["seen"] + remaining) == [event["n"] for event in SINGLE_EVENTS]
 
 
-@pytest.fixture(params=[SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
+class TestRelease09(TestRelease08):
+    sample = SAMPLE_0_9
+
+    def test_source_does_not_repeat_the_file_that_it_has_followed(self, env, monkeypatch):
+        monkeypatch.chdir(env.cluster.data_dir.parent)
+        os.utime("renamed/second.csv", (0, 0))
+        Path("renamed/third.csv").write_text("n,city\n3,Bodø\n")
+        source = file_source(env, Path("renamed"), "cities", name="follower")
+        source.run_once()
+        assert (source.column("city"), source.states()) == (["Oslo", "Bergen", "Bodø"], {})
+
+    def test_stage_has_its_version_and_the_end_of_its_replay(self, env):
+        assert env.admin.describe_stage("scorer").version == "2"
+        (offset,) = env.admin.describe_group("scorer").offsets
+        assert StageProgress.decode(offset.metadata).finished == ((2, 4),)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sample", since(SAMPLE_0_9), ids=str)
+def test_crashed_cluster_replays_its_journals_and_repairs_its_damaged_replica(sample, tmp_path):
+    count = int((sample.directory / "journaled-records.txt").read_text())
+    segments = sample.directory.glob("crashed/*/partitions/journaled-*/*.arrow")
+    assert max(len(pa.ipc.open_stream(path.read_bytes()).read_all()) for path in segments) < count
+
+    directory = shutil.copytree(sample.directory / "crashed", tmp_path / "crashed")
+    with InProcessCluster(directory, brokers=2) as cluster, closing(Env(cluster)) as env:
+        assert env.read_numbers("journaled") == list(range(count))
+        env.admin.alter_topic_config("damaged", {"min.insync.replicas": 1})
+        wait_until(lambda: not damaged_replicas(env), TIMEOUT, "the repair")
+        assert env.read_numbers("damaged") == list(range(20))
+
+
+@pytest.fixture(params=since(SAMPLE_0_5), ids=str)
 def env_from_older_instant(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
     instant = datetime.fromisoformat((request.param.directory / "older-instant.txt").read_text())
     options = {"config": {"backup.uri": "s3://backup"}, "restore": "copy", "restore_at": instant}
@@ -348,7 +386,7 @@ def test_older_instant_has_the_deleted_topic(env_from_older_instant):
     assert values(env_from_older_instant, "deleted") == [b"rescued"]
 
 
-@pytest.fixture(params=[SAMPLE_0_4, SAMPLE_0_5, SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
+@pytest.fixture(params=since(SAMPLE_0_4), ids=str)
 def env_from_backup(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Env]:
     with open_sample(request.param, tmp_path / "sample", "cluster", config={"backup.uri": "s3://backup"}) as env:
         yield env
@@ -363,7 +401,7 @@ def test_cluster_on_empty_disks_restores_the_backup(env_from_backup):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("env_from_backup", [SAMPLE_0_7, SAMPLE_0_8], indirect=True, ids=str)
+@pytest.mark.parametrize("env_from_backup", since(SAMPLE_0_7), indirect=True, ids=str)
 def test_compressed_pieces_of_the_backup_are_restored(env_from_backup):
     assert values(env_from_backup, "singles") == SINGLE_EVENTS
 
@@ -453,7 +491,7 @@ def test_every_segment_is_a_plain_arrow_stream(sample):
     assert sum(map(len, tables)) == len(RECORDS["rides"])
 
 
-@pytest.mark.parametrize("sample", [SAMPLE_0_6, SAMPLE_0_7, SAMPLE_0_8], ids=str)
+@pytest.mark.parametrize("sample", since(SAMPLE_0_6), ids=str)
 def test_status_of_a_stage_in_an_item_of_a_queue_can_be_loaded(sample):
     status = load(sample, "stage-status")
     assert (status.name, status.state, status.records_in) == ("copier", "running", 4)

@@ -4,11 +4,13 @@ Run `python -m tests.formats.write_sample` once, at the release. Before that, ex
 release has begun to store. The history of this file shows how the earlier samples were written.
 
     cluster/   the data directory of a cluster with one broker
+    crashed/   that of a cluster with two brokers after a power failure
     store/     the objects of its tiered topic
     backup/    its backup
     landing/   the files of its source
     documents/ the files of a source that tracks changes
     exports/   a file that was replaced after its source had read it
+    renamed/   a CSV file that its source has read
     pickles/   the values that cross Ray
 
 The script sets the wall clock to the year 2100. No retention, expiration or timeout that counts from a stored time has
@@ -39,6 +41,7 @@ import confluent_kafka
 import msgspec
 import obstore.store
 import pyarrow as pa
+import pytest
 
 # ruff: noqa: E402
 # Some modules of rayqueue keep a reference to the clock, so it is replaced before they are imported.
@@ -60,10 +63,11 @@ from rayqueue.pipelines.stages.spec import StageSpec
 from rayqueue.serve.messages import ArgumentFormat, TaskMessage
 from rayqueue.serve.result_store import ResultStore, TaskStatus
 from rayqueue.testing import InProcessCluster, wait_until
-from tests.formats.samples import Sample
+from tests.formats.samples import Sample, damaged_replicas
 from tests.pipelines.sources.integration.support import file_source
 from tests.pipelines.stages.integration.support import running
 from tests.support.env import Env
+from tests.support.observed_disk import Disk, is_journal
 from tests.support.stored_stage import StoredStage
 
 DESTINATION = Sample(rayqueue.__version__.removesuffix(".0")).archive
@@ -282,6 +286,26 @@ class SampleWriter:
                 os.utime(path, (0, 0))
                 file_source(env, path.parent, "prices", name="importer").run_once()
 
+    def write_csv_source(self) -> None:
+        """A source has read a CSV file with a title and semicolons, and has then followed it to another name."""
+        path = Path("renamed", "first.csv")
+        path.parent.mkdir()
+        path.write_text("Monday\n\nn;city\n1;Oslo\n2;Bergen\n")
+        os.utime(path, (0, 0))
+        self.admin.create_topic("cities", schema=pa.schema({"n": pa.int64(), "city": pa.string()}))
+        with contextlib.closing(Env(self.cluster)) as env:
+            source = file_source(env, path.parent, "cities", name="follower")
+            source.run_once()
+            path.rename(path.with_name("second.csv"))
+            source.run_once()
+
+    def write_release_on_trial(self) -> None:
+        """Version 2 of a stage has replaced version 1, which had left out offsets 2 and 3 for a replay with an end."""
+        stage = StoredStage(self.connection, "scorer", "numbers", "", "scorer", version="1")
+        stage.commit(1, finished=[[2, 4]])
+        stage.report("running")
+        stage.deploy(version="2", replaces_running=True)
+
     def write_compressed_segments(self) -> None:
         """Leaves single events in compressed segments. The backup compresses them too."""
         self.admin.create_topic("singles", schema=pa.schema({"n": pa.int64()}), config={"segment.bytes": "16KiB"})
@@ -325,6 +349,31 @@ class LocalBucket(obstore.store.LocalStore):
         return super().put(*args, **options)
 
 
+def write_crashed_cluster() -> None:
+    """Leaves a replica that is listed as damaged, and records that only the journals have."""
+    config = {"log.retention.check.interval.ms": 50, "log.scrubber.interval.ms": 50, "offsets.topic.num.partitions": 1}
+    with pytest.MonkeyPatch.context() as patch:
+        disk = Disk(patch)
+        with InProcessCluster("running", brokers=2, config=config) as cluster, contextlib.closing(Env(cluster)) as env:
+            # The repair waits, because the topic needs both replicas.
+            settings = {"segment.bytes": 8192, "segment.compression": "none", "min.insync.replicas": 2}
+            env.admin.create_topic("damaged", config=settings)
+            env.fill_batches("damaged", 20)
+            cluster.corrupt_record(env.followers("damaged")[0], "damaged", offset=3)
+            wait_until(lambda: damaged_replicas(env), TIMEOUT, "the scrubber")
+
+            env.admin.create_topic("journaled")
+            numbers = itertools.count()
+
+            def write_record() -> None:
+                env.fill("journaled", 1, start=next(numbers))
+
+            wait_until(lambda: all(map(is_journal, disk.syncs_during(write_record))), TIMEOUT, "the journals")
+            Path("journaled-records.txt").write_text(str(next(numbers)))
+            disk.copy_after_power_failure(cluster, Path("crashed"))
+    shutil.rmtree("running")
+
+
 def write() -> list[object]:
     """Writes the sample into the working directory. All paths are relative, so the files contain none of this host."""
     obstore.store.from_url = lambda uri, **_: LocalBucket(BUCKETS[uri], mkdir=True)
@@ -350,10 +399,13 @@ def write() -> list[object]:
         writer.write_paused_stage()
         writer.write_documents()
         writer.write_replaced_file()
+        writer.write_csv_source()
+        writer.write_release_on_trial()
         writer.write_compressed_segments()
         writer.write_training_checkpoint()
         writer.write_pickles()
-    for path in Path("cluster").glob("0/shutdown/*.json"):
+    write_crashed_cluster()
+    for path in (*Path("cluster").glob("0/shutdown/*.json"), *Path("crashed").glob("*/shutdown/*.json")):
         path.write_text(json.dumps(json.loads(path.read_text()) | {"boot_id": "", "device": 0}, indent=2) + "\n")
     return writer.unfinished
 

@@ -44,17 +44,18 @@ class StoredStage:
         target: str,
         name: str = "",
         dead_letter_topic: str = "",
+        version: str = "",
     ) -> None:
         self.settings, self.group_id, self.name = settings, group_id, name
         self.source, self.target, self.dead_letter_topic = source, target, dead_letter_topic
-        self.deploy()
+        self.deploy(version)
 
-    def deploy(self) -> None:
+    def deploy(self, version: str = "", replaces_running: bool = False) -> None:
         self.deployment_id = unique_name("deployment")
         self.deployment = Deployment(
-            self.deployment_id, self.name, self.source, self.target, self.dead_letter_topic, 1, 1
+            self.deployment_id, self.name, self.source, self.target, self.dead_letter_topic, 1, 1, version
         )
-        self.update(deployment=self.deployment)
+        self.update(deployment=self.deployment, replaces_running=replaces_running)
 
     def update(self, **fields: Any) -> StageEntry:
         entry = update_stage(

@@ -1,3 +1,3 @@
 """The version of this release. `pyproject.toml` has the same one."""
 
-__version__ = "0.9.0.dev0"
+__version__ = "0.9.0"

@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import errno
 import fcntl
-import json
-import os
 import shutil
 import threading
 import time
-from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
@@ -22,59 +19,17 @@ from rayqueue.cli.log import log_commands
 from rayqueue.common.health import disks
 from rayqueue.server.replication import context, journal
 from rayqueue.testing import InProcessCluster, wait_until
-from rayqueue.testing.faulty_disk import FaultyDisk
 from tests.support.env import TIMEOUT, Env
+from tests.support.observed_disk import Disk, is_journal
 
 # With the smallest reserve, a lap of the journal has at most 128 KiB.
 SMALL_LAPS = {"log.disk.reserved.bytes": 1 << 20, "log.retention.check.interval.ms": 50}
-
-
-class Disk:
-    """Observes the fsyncs of all in-process clusters.
-
-    Attributes:
-        synced: The paths of the segments and journals that have been synced, in order.
-        before_sync: Called with the path of a file. It can block or raise.
-    """
-
-    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.synced: list[Path] = []
-        self.before_sync: Callable[[Path], None] = lambda path: None
-        self._durable_sizes: dict[Path, int] = {}
-        self._original_sync = FaultyDisk.sync
-        monkeypatch.setattr(FaultyDisk, "sync", lambda files, file: self._sync(files, file))
-
-    def _sync(self, files: FaultyDisk, file) -> None:
-        path, size = Path(file.path), os.fstat(file.fd).st_size
-        self.before_sync(path)
-        self._original_sync(files, file)
-        self._durable_sizes[path] = size
-        if path.suffix == ".arrow" or is_journal(path):
-            self.synced.append(path)
-
-    def syncs_during(self, action: Callable[[], None]) -> list[Path]:
-        count = len(self.synced)
-        action()
-        return self.synced[count:]
-
-    def copy_after_power_failure(self, cluster: InProcessCluster, target: Path) -> Path:
-        """Copies the directory of an idle cluster, without the bytes of its segments that have not been synced."""
-        shutil.copytree(cluster.data_dir, target, ignore=shutil.ignore_patterns("*.index", "*.tmp", "*.new"))
-        for segment in target.glob("*/partitions/*/*.arrow"):
-            os.truncate(segment, self._durable_sizes.get(cluster.data_dir / segment.relative_to(target), 0))
-        for state in target.glob("*/shutdown/*.json"):
-            state.write_text(json.dumps(json.loads(state.read_text()) | {"boot_id": "before the power failure"}))
-        return target
 
 
 @pytest.fixture
 def disk(monkeypatch) -> Disk:
     monkeypatch.setattr(journal, "RETRY_S", 0.01)
     return Disk(monkeypatch)
-
-
-def is_journal(path: Path) -> bool:
-    return path.parent.name == "journals"
 
 
 def journals(directory: Path) -> set[Path]:
