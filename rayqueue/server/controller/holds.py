@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from rayqueue.common.metadata.records import Record, ReleaseHoldRecord, RetentionHoldRecord
+from rayqueue.common.metadata.records import ActorKey, Record, ReleaseHoldRecord, RetentionHoldRecord
 from rayqueue.common.metadata.state import ClusterState, MetadataImage
 from rayqueue.common.protocol.backlog import AdvanceHoldRequest, ResetHoldRequest
 from rayqueue.common.protocol.controller import ChangeResponse
@@ -12,7 +12,7 @@ from rayqueue.server.controller.result import ControllerResult
 
 
 def reset_hold(image: MetadataImage, request: ResetHoldRequest) -> ControllerResult:
-    """Holds the whole topic in a new epoch. The response waits for the connected replica actors.
+    """Holds the whole topic in a new epoch. The response waits for every replica actor that is not fenced.
 
     Raises:
         UnknownTopicOrPartition: The topic has been deleted.
@@ -22,7 +22,13 @@ def reset_hold(image: MetadataImage, request: ResetHoldRequest) -> ControllerRes
     previous = image.state.holds.get(request.group_id)
     epoch = image.end if previous is None else max(image.end, previous.epoch + 1)
     hold = RetentionHoldRecord(request.group_id, request.name, request.topic_id, request.targets, epoch)
-    return ControllerResult([hold], ChangeResponse(-1), frozenset(image.state.replica_actors).copy)
+
+    def unfenced_actors() -> frozenset[ActorKey]:
+        return frozenset(image.state.replica_actors.keys() - image.state.fenced_actors)
+
+    # A leader that has not reached a new coordinator yet has no session. It could report a first offset to the stage,
+    # and then delete that record.
+    return ControllerResult([hold], ChangeResponse(-1), unfenced_actors, await_disconnected=True)
 
 
 def advance_hold(state: ClusterState, request: AdvanceHoldRequest) -> ControllerResult:
