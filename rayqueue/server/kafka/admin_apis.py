@@ -73,6 +73,7 @@ from rayqueue.server.kafka.permissions import authorized_operations
 from rayqueue.server.kafka.server import KafkaRequest, KafkaServer, error_fields
 from rayqueue.server.network.listener import Listener
 from rayqueue.server.network.permissions import delete_topic
+from rayqueue.server.network.scheduler import in_steps
 
 # The limits for the time that a request may take. A client's own timeout applies between them.
 MIN_TIMEOUT_S = 5.0
@@ -219,7 +220,7 @@ class AdminApis:
         validate_only = request.body["validate_only"]
         topics, results = _distinct(request.body["topics"], lambda topic: topic["name"])
         specs = {}
-        for name, topic in topics.items():
+        async for name, topic in in_steps(topics.items()):
             try:
                 specs[name] = spec = topic_spec(topic, self._config)
                 if (text := spec.configs.pop(SCHEMA_SETTING, None)) is not None:
@@ -232,7 +233,7 @@ class AdminApis:
             results |= await calls.change_topics(rpc.CREATE_TOPICS, native)
         except RayQueueError as error:
             results |= dict.fromkeys(specs, error_fields(error))
-        for name, result in results.items():
+        async for name, result in in_steps(results.items()):
             if not result:
                 results[name] = self._describe_new_topic(specs[name], validate_only)
             elif result["error_code"] == TopicAlreadyExists.code:  # The native message names Python's arguments.
@@ -258,7 +259,7 @@ class AdminApis:
         names = {}
         try:
             state = await calls.current_state()
-            for key in topics:
+            async for key in in_steps(topics):
                 name, topic_id = key
                 if (name is None) == (topic_id == NO_TOPIC_ID):
                     results[key] = error_fields(ProtocolError("Identify a topic by either its name or its id."))
@@ -301,7 +302,7 @@ class AdminApis:
         _count_failures(request, results.items())
         return {"results": [{"name": name, **result} for name, result in results.items()]}
 
-    def _describe_topic_partitions(self, request: KafkaRequest) -> Message:
+    async def _describe_topic_partitions(self, request: KafkaRequest) -> Message:
         """Returns one page of partitions in the order of topic names (KIP-966)."""
         state = self._loader.state
         body = request.body
@@ -309,7 +310,8 @@ class AdminApis:
         remaining = max(1, min(body["response_partition_limit"], MAX_DESCRIBED_PARTITIONS))
         caller = request.connection.peer.caller
         topics: list[Message] = []
-        for name in sorted({topic["name"] for topic in body["topics"]} or describable_topics(state, caller)):
+        names = sorted({topic["name"] for topic in body["topics"]} or describable_topics(state, caller))
+        async for name in in_steps(names):
             if name < cursor["topic_name"]:
                 continue
             if (denial := deny_description(caller, name)) is not None:
