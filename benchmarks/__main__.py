@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import fnmatch
-import functools
 import re
-import shlex
 import shutil
 import signal
 import subprocess
@@ -21,7 +19,7 @@ from types import FrameType
 import click
 
 from benchmarks.metrics import Metric
-from benchmarks.report import describe_sync, format_number, format_report
+from benchmarks.report import format_number, format_report
 from benchmarks.results import UNOPTIMIZED_BUILD, Results, describe_environment
 from benchmarks.session import Options, Session
 from benchmarks.summary import format_summary, format_worst_variants
@@ -33,13 +31,10 @@ _EXIT_INTERRUPTED = 130
 _PACKAGE = Path(__file__).parent
 _DOCS = _PACKAGE.parent / "docs"
 _PERFORMANCE_PAGE = _DOCS / "performance.md"
-_PAGES = (_PERFORMANCE_PAGE, _DOCS / "development" / "benchmarks.md")
-_CHART = _DOCS / "images" / "benchmark.png"
 _SCALE_OUT_CHART = _DOCS / "images" / "scale-out.png"
 _README = _PACKAGE.parent / "README.md"
 _PUBLISHED_RESULTS = _PACKAGE / "results" / "published.json"
 _SCALE_OUT_RESULTS = _PACKAGE / "results" / "scale-out.json"
-_TABLE = re.compile(r"(<!-- report: (.+?) -->\n).*?(<!-- end of report -->)", re.DOTALL)
 _SUMMARY = re.compile(r"(<!-- benchmark summary -->\n).*?(<!-- end of summary -->)", re.DOTALL)
 _RESULTS_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
 _baseline_option = click.option("--baseline", type=_RESULTS_FILE, help="Add a column that compares with these results.")
@@ -130,9 +125,7 @@ def run(
     results = Results.load(output) if update and output.exists() else Results()
     if results.environment.get("quick", quick) != quick:
         raise click.UsageError(f"Cannot mix quick and full results in {output}.")
-    if not results.environment.get("synced", True):
-        raise click.UsageError(f"rayqueue's figures in {output} are without the sync. Run without --update.")
-    results.environment |= {**describe_environment(), "rounds": options.rounds, "quick": quick, "synced": True}
+    results.environment |= {**describe_environment(), "rounds": options.rounds, "quick": quick}
     if results.environment["python_build"] == UNOPTIMIZED_BUILD and not quick:
         click.echo(
             "This Python lacks profile-guided optimization, which makes small requests about a quarter slower. For "
@@ -166,13 +159,9 @@ def run(
 @click.argument("file", type=_RESULTS_FILE)
 @click.argument("names", nargs=-1)
 @_baseline_option
-@click.option("--targets/--no-targets", default=True, help="Show the targets and whether they are met.")
-@click.option("--chart", type=click.Path(dir_okay=False, path_type=Path), help="Draw the chart to this PNG file.")
-def report(file: Path, names: Sequence[str], baseline: Path | None, targets: bool, chart: Path | None) -> None:
+def report(file: Path, names: Sequence[str], baseline: Path | None) -> None:
     """Print the results in FILE as a Markdown table, optionally only for the workloads with the given NAMES."""
-    click.echo(_format_file(file, names, baseline, targets))
-    if chart is not None:
-        _draw_chart(Results.load(file), names, chart)
+    click.echo(format_report(Results.load(file), _metrics(names), Results.load(baseline) if baseline else None))
 
 
 @main.command("plot-growth")
@@ -190,52 +179,19 @@ def plot_growth(file: Path, image: Path) -> None:
 
 @main.command()
 def publish() -> None:
-    """Update the tables and the charts in the documentation and the README from the files in benchmarks/results.
-
-    A table follows a comment with the arguments of the report command, such as <!-- report: published.json queue -->.
-    Each page describes a run below its first table, and names the release below every table with older figures.
-    """
+    """Update the README, the performance page and its chart from the files in benchmarks/results."""
     from benchmarks.chart import draw_scale_out_chart  # Importing Matplotlib is slow.
 
-    def replace(earlier_notes: set[str], match: re.Match[str]) -> str:
-        parameters = report.make_context("report", shlex.split(match[2])).params
-        del parameters["chart"]
-        table, notes = _format_file(**parameters).split("\n\n")
-        environment = Results.load(parameters["file"]).environment
-        if notes not in earlier_notes:
-            earlier_notes.add(notes)
-            table += f"\n\n{notes}"
-        elif parameters["file"].name != _PUBLISHED_RESULTS.name:
-            table += f"\n\nMeasured with rayqueue {environment['versions']['rayqueue']}. {describe_sync(environment)}"
-        return f"{match[1]}\n{table}\n\n{match[3]}"
-
-    with contextlib.chdir(_PACKAGE / "results"):
-        for page in _PAGES:
-            page.write_text(_TABLE.sub(functools.partial(replace, set()), page.read_text()))
     published = Results.load(_PUBLISHED_RESULTS)
     _replace_summary(_README, format_summary(published, _metrics()))
     _replace_summary(_PERFORMANCE_PAGE, format_worst_variants(published, _metrics()))
-    _draw_chart(published, (), _CHART)
     draw_scale_out_chart(Results.load(_SCALE_OUT_RESULTS), _SCALE_OUT_CHART)
-    names = ", ".join(path.name for path in (*_PAGES, _README, _CHART, _SCALE_OUT_CHART))
-    click.echo(f"Updated {names}. Check the text that quotes figures.")
+    names = ", ".join(path.name for path in (_README, _PERFORMANCE_PAGE, _SCALE_OUT_CHART))
+    click.echo(f"Updated {names}. Check the text that describes the results.")
 
 
 def _replace_summary(page: Path, table: str) -> None:
     page.write_text(_SUMMARY.sub(lambda match: f"{match[1]}\n{table}\n\n{match[2]}", page.read_text()))
-
-
-def _format_file(file: Path, names: Sequence[str], baseline: Path | None, targets: bool) -> str:
-    return format_report(Results.load(file), _metrics(names), Results.load(baseline) if baseline else None, targets)
-
-
-def _draw_chart(results: Results, names: Sequence[str], path: Path) -> None:
-    from benchmarks.chart import draw_chart  # Importing Matplotlib is slow.
-
-    try:
-        draw_chart(results, _metrics(names), path)
-    except ValueError as error:
-        raise click.ClickException(str(error)) from None
 
 
 def _select(patterns: Sequence[str]) -> list[Workload]:

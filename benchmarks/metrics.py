@@ -16,7 +16,6 @@ class Metric:
         unit: The unit of the measured values.
         higher_is_better: Whether a target is a lower bound. Otherwise it is an upper bound.
         target_ratio: The target for rayqueue's value divided by the peer's value.
-        chart_label: The label in the chart. The chart leaves out metrics without one.
     """
 
     key: str
@@ -24,7 +23,6 @@ class Metric:
     unit: str
     higher_is_better: bool = False
     target_ratio: float | None = None
-    chart_label: str | None = None
 
     def variant(self, suffix: str, target_ratio: float | None = None) -> Metric:
         """Returns the metric for the same values and another peer. Its key ends with `suffix`."""

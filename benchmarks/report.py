@@ -2,28 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from typing import Any
+from collections.abc import Sequence
 
 from benchmarks.metrics import Figure, Metric
 from benchmarks.results import Results
 from benchmarks.systems.base import KAFKA
 
 
-def format_report(
-    results: Results, metrics: Sequence[Metric], baseline: Results | None = None, targets: bool = True
-) -> str:
+def format_report(results: Results, metrics: Sequence[Metric], baseline: Results | None = None) -> str:
     """Returns a table with a row for each measured metric, and a description of the run.
 
     Args:
         results: The run to report.
         metrics: The metrics to include in this order, if the run measured them.
         baseline: An earlier run, which adds a column.
-        targets: Whether to add the columns for the targets.
     """
     columns = {"Workload": ":--", "rayqueue": "--:", "Peer": "--:", "Ratio": "--:", "Spread": "--:"}
-    if targets:
-        columns |= {"Target": "--:", "Met": ":-:"}
+    columns |= {"Target": "--:", "Met": ":-:"}
     if baseline is not None:
         columns["Baseline"] = "--:"
     rows = [list(columns), list(columns.values())]
@@ -32,8 +27,7 @@ def format_report(
         if figure is None:
             continue
         row = _row(metric, figure)
-        if targets:
-            row += [_target_cell(metric), {True: "yes", False: "**no**", None: ""}[metric.is_met(figure)]]
+        row += [_target_cell(metric), {True: "yes", False: "**no**", None: ""}[metric.is_met(figure)]]
         if baseline is not None:
             row.append(_baseline_cell(metric, figure, baseline.figures.get(metric.key)))
         rows.append(row)
@@ -62,19 +56,11 @@ def describe_run(results: Results) -> str:
     ]
     if environment.get("hosts", machines) > machines:
         sentences.insert(-1, f"The Ray cluster had {environment['hosts']} hosts in separate network namespaces.")
-    sentences.append(describe_sync(environment))
     if "kafka" not in environment:
         sentences.append("Kafka was not part of this run.")
     if environment["quick"]:
         sentences.append("**This was a quick run. Its figures are not meaningful.**")
     return " ".join(sentences)
-
-
-def describe_sync(environment: Mapping[str, Any]) -> str:
-    """Returns a sentence that states whether rayqueue acknowledged from the disk in a run."""
-    if environment.get("synced"):
-        return "rayqueue synced each write before it acknowledged it (`flush.messages=1`)."
-    return "**rayqueue did not sync before it acknowledged a write, which is not its default.**"
 
 
 def format_number(value: float) -> str:

@@ -39,11 +39,11 @@ def benchmarks(*arguments: object) -> str:
 @pytest.mark.parametrize(
     ("metric", "ours", "theirs", "verdict"),
     [
-        (RATE, [20, 40, 90], [10, 10, 80], "rayqueue, 4 times"),  # The median of the rounds' ratios would be 2.
-        (SIZE, [12, 12, 12], [10], "Kafka, 1.2 times"),
-        (RATE, [105, 105, 105], [100, 100, 100], "About equal"),
-        (RATE, [13, 13, 13, 9, 9], [10] * 5, "About equal"),
-        (RATE, [8, 8, 8, 8, 11], [10] * 5, "Kafka, 1.2 times"),
+        (RATE, [20, 40, 90], [10, 10, 80], "rayqueue by 4"),  # The median of the rounds' ratios would be 2.
+        (SIZE, [12, 12, 12], [10], "Kafka by 1.2"),
+        (RATE, [105, 105, 105], [100, 100, 100], "about equal"),
+        (RATE, [13, 13, 13, 9, 9], [10] * 5, "about equal"),
+        (RATE, [8, 8, 8, 8, 11], [10] * 5, "Kafka by 1.2"),
     ],
 )
 def test_verdict_follows_from_the_two_figures_of_its_row(metric, ours, theirs, verdict) -> None:
@@ -52,10 +52,8 @@ def test_verdict_follows_from_the_two_figures_of_its_row(metric, ours, theirs, v
 
 def test_readme_shows_one_whole_run_of_the_default_workloads() -> None:
     published, metrics = Results.load(PUBLISHED), DEFAULT_METRICS
-    # A run in which rayqueue did not sync has no comparison with a Kafka that does.
-    keys = {one.key for one in metrics if published.environment["synced"] or not one.key.endswith(SYNCED.suffix)}
 
-    assert set(published.figures) == keys
+    assert set(published.figures) == {metric.key for metric in metrics}
     assert format_summary(published, metrics) in (ROOT / "README.md").read_text()
     assert format_worst_variants(published, metrics) in (ROOT / "docs" / "performance.md").read_text()
 
@@ -98,10 +96,9 @@ def test_summary_shows_a_write_against_both_modes_of_kafka() -> None:
     results.figures["rows_rate"] = Figure([10], UNSYNCED.label, [20])
     results.figures["rows_rate_synced"] = Figure([10], SYNCED.label, [2])
 
-    assert format_summary(results, DEFAULT_METRICS).splitlines()[2:4] == [
-        "| Write events in a loop (Kafka's default, no sync) | rows/s | 10.0 | 20.0 | Kafka, 2 times |",
-        "| Write events in a loop (Kafka with `flush.messages=1`) | rows/s | 10.0 | 2.00 | rayqueue, 5 times |",
-    ]
+    assert format_summary(results, DEFAULT_METRICS).splitlines()[2] == (
+        "| Write events in a loop | 10.0 rows/s | 20.0 (Kafka by 2) | 2.00 (rayqueue by 5) |"
+    )
 
 
 def test_changelog_rejects_a_table_with_an_outdated_row() -> None:
@@ -146,15 +143,10 @@ def test_quick_run_is_saved_and_reported(tmp_path: Path) -> None:
     assert all(figure["values"][0] > 0 for figure in saved["figures"].values())
     assert list(data_dir.iterdir()) == []
 
-    # The chart needs a peer, so one figure gets made-up values for Kafka.
-    saved["environment"] |= {"kafka": "4.3.0", "java": 17}
-    saved["figures"]["produce_records"] |= {"peer": "Kafka", "peer_values": [1.0]}
-    results.write_text(json.dumps(saved))
-    report = benchmarks("report", results, "--baseline", results, "--chart", tmp_path / "chart.png")
+    report = benchmarks("report", results, "--baseline", results)
 
     header_rows = 2
     assert sum(line.startswith("|") for line in report.splitlines()) == header_rows + len(saved["figures"])
-    assert (tmp_path / "chart.png").read_bytes().startswith(b"\x89PNG")
 
 
 @pytest.mark.soak

@@ -35,10 +35,9 @@ def in_both_modes(*metrics: Metric) -> list[Metric]:
     return [one for metric in metrics for one in (metric, metric.variant(SYNCED.suffix))]
 
 
-def client_metrics(key: str, title: str, *, in_chart: bool = True) -> tuple[Metric, Metric]:
+def client_metrics(key: str, title: str) -> tuple[Metric, Metric]:
     """Returns the metrics for a Kafka client's throughput and the server's CPU time."""
-    label = f"Kafka client: {title}" if in_chart else None
     return (
-        Metric(key, title, "records/s", higher_is_better=True, chart_label=label),
+        Metric(key, title, "records/s", higher_is_better=True),
         Metric(f"{key}_cpu", f"{title}: server CPU", "µs/record"),
     )

@@ -29,7 +29,7 @@ from rayqueue.cli.perf.throughput import Transfer, consume_tables, produce_table
 
 
 def _rate(key: str, title: str, target_ratio: float | None = None) -> Metric:
-    return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio, chart_label=title)
+    return Metric(key, title, "MB/s", higher_is_better=True, target_ratio=target_ratio)
 
 
 IN_RF1 = _rate("batches_in_rf1", "Arrow batches in, RF 1, burst", 0.85)
@@ -43,11 +43,8 @@ CPU_MAPPED = Metric(
     "cpu_mapped",
     "CPU per GB, batches in and out, mapped",
     "s",
-    chart_label="CPU per GB, mapped reads",
 )
-CPU_STREAMED = Metric(
-    "cpu_streamed", "CPU per GB, batches in and out, streamed", "s", chart_label="CPU per GB, streamed reads"
-)
+CPU_STREAMED = Metric("cpu_streamed", "CPU per GB, batches in and out, streamed", "s")
 
 BATCH_ROWS = 2500
 MAX_ROUND_S = 2.0

@@ -349,20 +349,16 @@ def run_queue(session: Session) -> dict[Metric, Figure]:
         return session.compare(systems, DEFAULT_TUNINGS, measure)
 
 
-ONE_BROKER = [
-    _records_workload("disk-rf1-record", ONE_RECORD, target=0.65, synced_target=1.1),
-    _records_workload("disk-rf1-flush-12", FLUSH_12, target=1.0, synced_target=3.0),
-    _records_workload("disk-rf1-flush-100", FLUSH_100, target=1.2, synced_target=4.0),
-    _records_workload("disk-rf1-loop", LOOP),
-    Workload(
-        "disk-rf1-tables", [*in_both_modes(TABLE_RATE), TABLE_RATE_TO_DISK, *in_both_modes(TABLE_CPU)], run_tables
-    ),
-    Workload("disk-queue", in_both_modes(QUEUE_RATE, QUEUE_CPU), run_queue),
-    _delayed_workload("disk-delayed-record", ONE_RECORD),
-    _delayed_workload("disk-delayed-flush-100", FLUSH_100, max_syncs=1.5),
-]
-THREE_BROKERS = [
-    _records_workload("disk-rf3-record", ONE_RECORD, brokers=3),
-    _records_workload("disk-rf3-flush-100", FLUSH_100, brokers=3),
-    _delayed_workload("disk-rf3-delayed-record", ONE_RECORD, brokers=3),
-]
+RECORD_RF1 = _records_workload("disk-rf1-record", ONE_RECORD, target=0.65, synced_target=1.1)
+FLUSH_12_RF1 = _records_workload("disk-rf1-flush-12", FLUSH_12, target=1.0, synced_target=3.0)
+FLUSH_100_RF1 = _records_workload("disk-rf1-flush-100", FLUSH_100, target=1.2, synced_target=4.0)
+LOOP_RF1 = _records_workload("disk-rf1-loop", LOOP)
+TABLES_RF1 = Workload(
+    "disk-rf1-tables", [*in_both_modes(TABLE_RATE), TABLE_RATE_TO_DISK, *in_both_modes(TABLE_CPU)], run_tables
+)
+QUEUE = Workload("disk-queue", in_both_modes(QUEUE_RATE, QUEUE_CPU), run_queue)
+DELAYED_RECORD_RF1 = _delayed_workload("disk-delayed-record", ONE_RECORD)
+DELAYED_FLUSH_100_RF1 = _delayed_workload("disk-delayed-flush-100", FLUSH_100, max_syncs=1.5)
+RECORD_RF3 = _records_workload("disk-rf3-record", ONE_RECORD, brokers=3)
+FLUSH_100_RF3 = _records_workload("disk-rf3-flush-100", FLUSH_100, brokers=3)
+DELAYED_RECORD_RF3 = _delayed_workload("disk-rf3-delayed-record", ONE_RECORD, brokers=3)

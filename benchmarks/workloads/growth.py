@@ -59,20 +59,16 @@ MEASURES = {"cpu": ("CPU", "µs/row"), "packets": ("packets", "per 1,000 rows"),
 
 @dataclass(frozen=True)
 class Dimension:
-    """A property of the cluster that one workload varies. The main chart shows the rates of `charted_sizes`."""
+    """A property of the cluster that one workload varies."""
 
     name: str
     sizes: tuple[int, ...]
-    charted_sizes: tuple[int, ...] = ()
 
     def metric(self, measure: str, size: int) -> Metric:
         title, unit = MEASURES[measure]
         key = f"growth_{self.name}_{size}_{measure}"
         title = f"Growth, {self.name} = {size}: {title}"
-        if measure == "rate":
-            label = f"Keyed tables in, {size} {self.name}" if size in self.charted_sizes else None
-            return Metric(key, title, unit, higher_is_better=True, chart_label=label)
-        return Metric(key, title, unit)
+        return Metric(key, title, unit, higher_is_better=measure == "rate")
 
     def metrics(self) -> list[Metric]:
         return [self.metric(measure, size) for measure in MEASURES for size in self.sizes]
@@ -85,7 +81,7 @@ class Dimension:
         }
 
 
-BY_PARTITIONS = Dimension("partitions", (12, 48, 192, 768), charted_sizes=(12, 768))
+BY_PARTITIONS = Dimension("partitions", (12, 48, 192, 768))
 BY_BROKERS = Dimension("brokers", (3, 6, 12))
 BY_PRODUCERS = Dimension("producers", (1, 2, 4, 8))
 BY_WORKERS = Dimension("workers", (1, 2, 4, 8))

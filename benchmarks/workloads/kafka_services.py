@@ -330,7 +330,7 @@ TYPED = _write_and_read(
 )
 TINY_BATCHES = _write_and_read(
     "kafka-tiny",
-    client_metrics("kafka_tiny_in", "Tiny batches at 5,000 records/s, in", in_chart=False),
+    client_metrics("kafka_tiny_in", "Tiny batches at 5,000 records/s, in"),
     client_metrics("kafka_tiny_out", "Tiny batches, out"),
     records=15_000,
     partitions=48,

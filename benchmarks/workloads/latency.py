@@ -50,7 +50,6 @@ def _workload(
             f"{name.replace('-', '_')}_{percentile}",
             f"Latency {percentile}, {title}",
             "ms",
-            chart_label=f"Latency {percentile}, {title}",
         )
         for percentile in ("p50", "p99")
     }

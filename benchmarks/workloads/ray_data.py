@@ -20,7 +20,6 @@ READ_RATE = Metric(
     "Ray Data read of large batches",
     "records/s",
     higher_is_better=True,
-    chart_label="Large batches into Ray Data",
 )
 
 RECORDS = 1_500_000

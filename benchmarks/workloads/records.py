@@ -25,7 +25,6 @@ PRODUCE_RATE = Metric(
     "`produce()` per record, RF 1",
     "records/s",
     higher_is_better=True,
-    chart_label="produce() in a loop",
 )
 HEADERS_RATE = Metric(
     "produce_headers",
@@ -46,7 +45,6 @@ CONSUME_RATE = Metric(
     "`consume()` per record",
     "records/s",
     higher_is_better=True,
-    chart_label="consume() of batched records",
 )
 
 PRODUCED_RECORDS = 1_500_000

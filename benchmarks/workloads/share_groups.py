@@ -32,7 +32,6 @@ NATIVE_RATE = Metric(
     "`ShareConsumer`, 1 KB",
     "records/s",
     higher_is_better=True,
-    chart_label="Share consumer",
 )
 
 RECORD_BYTES = 1024

@@ -137,9 +137,8 @@ class Cost(NamedTuple):
 # Metrics
 
 
-def _rate_metric(key: str, title: str, target_ratio: float | None = None, *, in_chart: bool = True) -> Metric:
-    label = title.replace("`", "") if in_chart else None
-    return Metric(key, title, "records/s", higher_is_better=True, target_ratio=target_ratio, chart_label=label)
+def _rate_metric(key: str, title: str, target_ratio: float | None = None) -> Metric:
+    return Metric(key, title, "records/s", higher_is_better=True, target_ratio=target_ratio)
 
 
 class ConsumerMetrics(NamedTuple):
@@ -158,11 +157,11 @@ def _consumer_metrics(
     key: str, title: str, is_published: bool = True, untyped_target: float | None = None
 ) -> ConsumerMetrics:
     return ConsumerMetrics(
-        _rate_metric(f"{key}_dicts", f"{title}: dicts", 1.0 if is_published else None, in_chart=is_published),
-        _rate_metric(f"{key}_frames", f"{title}: DataFrames", 2.0 if is_published else None, in_chart=is_published),
-        _rate_metric(f"{key}_untyped", f"{title}: untyped JSON", untyped_target, in_chart=is_published),
-        _rate_metric(f"{key}_dicts_to_msgspec", f"{title}: dicts, to Kafka with msgspec", in_chart=is_published),
-        _rate_metric(f"{key}_untyped_msgspec", f"{title}: untyped, both with msgspec", in_chart=False),
+        _rate_metric(f"{key}_dicts", f"{title}: dicts", 1.0 if is_published else None),
+        _rate_metric(f"{key}_frames", f"{title}: DataFrames", 2.0 if is_published else None),
+        _rate_metric(f"{key}_untyped", f"{title}: untyped JSON", untyped_target),
+        _rate_metric(f"{key}_dicts_to_msgspec", f"{title}: dicts, to Kafka with msgspec"),
+        _rate_metric(f"{key}_untyped_msgspec", f"{title}: untyped, both with msgspec"),
         Metric(f"{key}_typed_cpu", f"{title}: server CPU of a typed read", "µs/record"),
         Metric(f"{key}_untyped_cpu", f"{title}: server CPU of an untyped read", "µs/record"),
     )

@@ -32,7 +32,6 @@ ROW_LATENCIES = {
         f"Latency p50 of a typed row, {columns} columns",
         "ms",
         target_ratio=1.3,
-        chart_label=f"Latency p50 of a typed row, {columns} columns",
     )
     for columns in (10, 100)
 }

@@ -341,7 +341,6 @@ RATE = Metric(
     "rows/s",
     higher_is_better=True,
     target_ratio=0.7,
-    chart_label="Tables of 100 rows in, RF 1",
 )
 
 

@@ -102,14 +102,12 @@ RATE = Metric(
     "rows/s",
     higher_is_better=True,
     target_ratio=2.0,
-    chart_label="produce() of typed rows in a loop",
 )
 RATE_TO_MSGSPEC = Metric(
     "rows_rate_to_msgspec",
     "`produce()` of a typed row, to msgspec and confluent-kafka, RF 1",
     "rows/s",
     higher_is_better=True,
-    chart_label="produce() of typed rows, to msgspec",
 )
 
 Encoder = Callable[[dict[str, Any]], str | bytes]
