@@ -29,12 +29,9 @@ from benchmarks.workloads.base import Workload
 
 _EXIT_INTERRUPTED = 130
 _PACKAGE = Path(__file__).parent
-_DOCS = _PACKAGE.parent / "docs"
-_PERFORMANCE_PAGE = _DOCS / "performance.md"
-_SCALE_OUT_CHART = _DOCS / "images" / "scale-out.png"
+_PERFORMANCE_PAGE = _PACKAGE.parent / "docs" / "performance.md"
 _README = _PACKAGE.parent / "README.md"
 _PUBLISHED_RESULTS = _PACKAGE / "results" / "published.json"
-_SCALE_OUT_RESULTS = _PACKAGE / "results" / "scale-out.json"
 _SUMMARY = re.compile(r"(<!-- benchmark summary -->\n).*?(<!-- end of summary -->)", re.DOTALL)
 _RESULTS_FILE = click.Path(exists=True, dir_okay=False, resolve_path=True, path_type=Path)
 _baseline_option = click.option("--baseline", type=_RESULTS_FILE, help="Add a column that compares with these results.")
@@ -177,17 +174,26 @@ def plot_growth(file: Path, image: Path) -> None:
         raise click.ClickException(str(error)) from None
 
 
-@main.command()
-def publish() -> None:
-    """Update the README, the performance page and its chart from the files in benchmarks/results."""
+@main.command("plot-scale-out")
+@click.argument("file", type=_RESULTS_FILE)
+@click.argument("image", type=click.Path(dir_okay=False, path_type=Path))
+def plot_scale_out(file: Path, image: Path) -> None:
+    """Draw the results of `make bench-multihost` in FILE to the PNG file IMAGE."""
     from benchmarks.chart import draw_scale_out_chart  # Importing Matplotlib is slow.
 
+    try:
+        draw_scale_out_chart(Results.load(file), image)
+    except ValueError as error:
+        raise click.ClickException(str(error)) from None
+
+
+@main.command()
+def publish() -> None:
+    """Update the tables in the README and on the performance page from benchmarks/results/published.json."""
     published = Results.load(_PUBLISHED_RESULTS)
     _replace_summary(_README, format_summary(published, _metrics()))
     _replace_summary(_PERFORMANCE_PAGE, format_worst_variants(published, _metrics()))
-    draw_scale_out_chart(Results.load(_SCALE_OUT_RESULTS), _SCALE_OUT_CHART)
-    names = ", ".join(path.name for path in (_README, _PERFORMANCE_PAGE, _SCALE_OUT_CHART))
-    click.echo(f"Updated {names}. Check the text that describes the results.")
+    click.echo(f"Updated {_README.name} and {_PERFORMANCE_PAGE.name}. Check the text that describes the results.")
 
 
 def _replace_summary(page: Path, table: str) -> None:

@@ -46,8 +46,14 @@ def draw_growth_chart(results: Results, path: Path) -> None:
 
 
 def draw_scale_out_chart(results: Results, path: Path) -> None:
-    """Draws each rate of the workloads 'scale-out-*' next to its limit. The results must contain all sizes."""
+    """Draws each rate of the workloads 'scale-out-*' next to its limit.
+
+    Raises:
+        ValueError: The results lack a number of hosts.
+    """
     sizes = scale_out.SIZES
+    if missing := [str(size) for size in sizes if scale_out.WRITES.against_limit(size).key not in results.figures]:
+        raise ValueError(f'The results lack some sizes. Run: make bench-multihost ARGS="{" ".join(missing)} --update"')
     all_series = (*scale_out.TRANSFERS, scale_out.PIPELINE)
     canvas = Canvas(figsize=(9, 3.7), dpi=180, facecolor="white", layout="constrained")
     plots = canvas.subplots(1, len(all_series))
