@@ -9,22 +9,25 @@ from rayqueue.common.metadata.state import ClusterState, MetadataImage
 from rayqueue.common.protocol.backlog import AdvanceHoldRequest, ResetHoldRequest
 from rayqueue.common.protocol.controller import ChangeResponse
 from rayqueue.server.controller.result import ControllerResult
+from rayqueue.server.controller.topics import hosting_actors
 
 
 def reset_hold(image: MetadataImage, request: ResetHoldRequest) -> ControllerResult:
-    """Holds the whole topic in a new epoch. The response waits for every replica actor that is not fenced.
+    """Holds the whole topic in a new epoch. The response waits for its replica actors, unless they are fenced.
 
     Raises:
         UnknownTopicOrPartition: The topic has been deleted.
     """
-    image.state.partition(request.topic_id, 0)
+    state = image.state
+    state.partition(request.topic_id, 0)
+    hosting = hosting_actors(state, state.topics_by_id[request.topic_id])
     # After a restore, the indexes of the log can be lower than the stored epoch.
-    previous = image.state.holds.get(request.group_id)
+    previous = state.holds.get(request.group_id)
     epoch = image.end if previous is None else max(image.end, previous.epoch + 1)
     hold = RetentionHoldRecord(request.group_id, request.name, request.topic_id, request.targets, epoch)
 
     def unfenced_actors() -> frozenset[ActorKey]:
-        return frozenset(image.state.replica_actors.keys() - image.state.fenced_actors)
+        return hosting.intersection(state.replica_actors) - state.fenced_actors
 
     # A leader that has not reached a new coordinator yet has no session. It could report a first offset to the stage,
     # and then delete that record.

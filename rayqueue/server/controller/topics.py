@@ -485,10 +485,10 @@ def delete_topics(state: ClusterState, request: DeleteTopicsRequest) -> Controll
         except RayQueueError as error:
             results.append(NamedError(name, error.code, str(error)))
             continue
-        actors = _hosting_actors(state, topic)
+        actors = hosting_actors(state, topic)
         records += _removal_records(state, topic)
         if (letters := state.dead_letter_queue(name)) in implied and letters not in dependent_queues:
-            actors |= _hosting_actors(state, state.topics[letters])
+            actors |= hosting_actors(state, state.topics[letters])
             records += _removal_records(state, state.topics[letters])
         waits[name] = actors.copy
         results.append(NamedError(name))
@@ -524,7 +524,7 @@ def alter_config(state: ClusterState, request: AlterConfigRequest, context: Cont
         return _failed(request.name, error)
     if request.validate_only:
         return _validated([NamedError(request.name)])
-    waits = {request.name: _hosting_actors(state, state.topics[request.name]).copy}
+    waits = {request.name: hosting_actors(state, state.topics[request.name]).copy}
     progress = "The settings were changed, but they are not in effect on every replica yet."
     return _await_actors(records, [NamedError(request.name)], waits, request.timeout_ms, progress, False)
 
@@ -615,7 +615,7 @@ def alter_schema(state: ClusterState, request: AlterSchemaRequest, context: Cont
         return _failed(request.name, error)
     if request.validate_only:
         return _validated([NamedError(topic.name)])
-    hosting = _hosting_actors(state, topic)
+    hosting = hosting_actors(state, topic)
     # A replica that becomes a leader later applies the change before its election.
     leaders = _leader_actors(state, topic.topic_id) if needs_leaders else frozenset()
     waits = {topic.name: lambda: leaders | (hosting.intersection(state.replica_actors) - state.fenced_actors)}
@@ -758,7 +758,7 @@ def _await_actors(
     )
 
 
-def _hosting_actors(state: ClusterState, topic: Topic) -> frozenset[ActorKey]:
+def hosting_actors(state: ClusterState, topic: Topic) -> frozenset[ActorKey]:
     """Returns the replica actors that host a replica of the topic."""
     return frozenset(
         (broker_id, slot)

@@ -321,7 +321,8 @@ class AdminApis:
             if not remaining:
                 return {"topics": topics, "next_cursor": {"topic_name": name, "partition_index": 0}}
             if (topic := state.topics.get(name)) is None:
-                topics.append({"name": name, "error_code": missing_topic_code(name), **operations})
+                if body["topics"]:  # A request for all topics omits one that was deleted since an earlier step.
+                    topics.append({"name": name, "error_code": missing_topic_code(name), **operations})
                 continue
             first = max(0, cursor["partition_index"]) if name == cursor["topic_name"] else 0
             page = topic.partitions[first : first + remaining]

@@ -12,7 +12,7 @@ from tests.server.controller.unit.harness import TIMEOUTS, Cluster
 
 @pytest.mark.parametrize("leader_returns", [True, False])
 def test_reset_after_a_failover_waits_until_the_leader_has_the_hold_or_is_fenced(leader_returns: bool) -> None:
-    cluster = Cluster()
+    cluster = Cluster(brokers=4)  # Broker 3 has no replica of the topic, and stays away.
     cluster.fail_over()
     for follower in (1, 2):
         cluster.step(SessionOpened(cluster.incarnation(follower)))
