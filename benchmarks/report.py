@@ -17,8 +17,8 @@ def format_report(results: Results, metrics: Sequence[Metric], baseline: Results
         metrics: The metrics to include in this order, if the run measured them.
         baseline: An earlier run, which adds a column.
     """
-    columns = {"Workload": ":--", "rayqueue": "--:", "Peer": "--:", "Ratio": "--:", "Spread": "--:"}
-    columns |= {"Target": "--:", "Met": ":-:"}
+    numbers = dict.fromkeys(("rayqueue", "Peer", "Ratio", "Spread", "Target"), "--:")
+    columns = {"Workload": ":--", **numbers, "Met": ":-:"}
     if baseline is not None:
         columns["Baseline"] = "--:"
     rows = [list(columns), list(columns.values())]
@@ -27,7 +27,6 @@ def format_report(results: Results, metrics: Sequence[Metric], baseline: Results
         if figure is None:
             continue
         row = _row(metric, figure)
-        row += [_target_cell(metric), {True: "yes", False: "**no**", None: ""}[metric.is_met(figure)]]
         if baseline is not None:
             row.append(_baseline_cell(metric, figure, baseline.figures.get(metric.key)))
         rows.append(row)
@@ -85,6 +84,8 @@ def _row(metric: Metric, figure: Figure) -> list[str]:
         peer,
         ratio,
         f"{format_number(min(spread))} to {format_number(max(spread))}",
+        _target_cell(metric),
+        {True: "yes", False: "**no**", None: ""}[metric.is_met(figure)],
     ]
 
 

@@ -40,7 +40,6 @@ def _by_items(suffix: str) -> dict[str, str]:
     return {f"queue_items{suffix}": "One item", f"queue_batches{suffix}": "100 items"}
 
 
-_KEYED_RATES = {BY_PARTITIONS.metric("rate", size).key: f"{size} partitions" for size in BY_PARTITIONS.sizes}
 _FLUSH_RATES = {f"disk_rf1_flush_{partitions}": f"{partitions} partitions" for partitions in (12, 100)}
 _FAULTS = {
     "failover_killed": "killed",
@@ -79,7 +78,7 @@ SECTIONS = {
     "Batches": [
         _row("Write 100 rows", "tables_100_rate"),
         Row("Write 250 KB, {}", {"batches_in_rf1": "1 replica", "batches_in_rf3": "3 replicas"}),
-        Row("Write by key, {}", _KEYED_RATES),
+        *(_row(f"Write by key, {size} partitions", BY_PARTITIONS.metric("rate", size).key) for size in (12, 768)),
         _row("Read", "batches_out_streamed"),
         _row("Read with Ray Data", "ray_data_read"),
         _row("Disk", "batches_disk"),
@@ -94,7 +93,7 @@ SECTIONS = {
             "Redis",
         ),
     ],
-    "Failover": [Row("Pause for a {} leader", _FAULTS)],
+    "Failover": [Row("Pause for a {} leader, 3 replicas", _FAULTS)],
     "Kafka's client": [
         Row("Write JSON{}", {"kafka_events_in": "", "kafka_zstd_in": " with zstd"}),
         Row("Read JSON{}", {"kafka_events_out": "", "kafka_zstd_out": " with zstd"}),
@@ -102,6 +101,7 @@ SECTIONS = {
         _row("Read in a share group", "share_kafka_client"),
     ],
     "Queue": [
+        _row("Read with a `ShareConsumer`", "share_native"),
         _row("Put and get one item, against a share group", "disk_queue"),
         Row("{}, against `ray.util.queue` in memory", _by_items(""), "`ray.util.queue`"),
         Row("{}, against Redis without a sync", _by_items("_redis"), "Redis"),
@@ -143,21 +143,20 @@ def _format_row(row: Row, results: Results, metrics: Sequence[Metric]) -> str:
         metric, figure = by_key[key], results.figures.get(key + SYNCED.suffix, results.figures[key])
         return _clear_advantage(metric, figure), metric.advantage(figure.ratio)
 
-    def peer_cell(figure: Figure | None) -> str:
-        if figure is None:
-            return ""
-        return f"{format_number(figure.peer_median)} ({name_winner(metric, figure, row.peer)})"
-
     by_key = {metric.key: metric for metric in metrics}
     key = min(row.variants, key=rank)
     metric, figure = by_key[key], results.figures[key]
     cells = (
         row.label.format(row.variants[key]),
         f"{format_number(figure.median)} {metric.unit}",
-        peer_cell(figure),
-        peer_cell(results.figures.get(key + SYNCED.suffix)),
+        _peer_cell(metric, figure, row.peer),
+        _peer_cell(metric, results.figures.get(key + SYNCED.suffix), row.peer),
     )
     return f"| {' | '.join(cells)} |"
+
+
+def _peer_cell(metric: Metric, figure: Figure | None, peer: str) -> str:
+    return "" if figure is None else f"{format_number(figure.peer_median)} ({name_winner(metric, figure, peer)})"
 
 
 def name_winner(metric: Metric, figure: Figure, peer: str) -> str:

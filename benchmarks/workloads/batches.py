@@ -39,11 +39,7 @@ OUT_STREAMED = _rate("batches_out_streamed", "Arrow batches out, streamed")
 OUT_STREAMED_CPU = Metric("batches_out_streamed_cpu", "Arrow batches out, streamed: server CPU", "s/GB")
 OUT_MAPPED = _rate("batches_out_mapped", "Arrow batches out, mapped")
 DISK = Metric("batches_disk", "Arrow batches: disk space for a value of 100 bytes", "bytes/record")
-CPU_MAPPED = Metric(
-    "cpu_mapped",
-    "CPU per GB, batches in and out, mapped",
-    "s",
-)
+CPU_MAPPED = Metric("cpu_mapped", "CPU per GB, batches in and out, mapped", "s")
 CPU_STREAMED = Metric("cpu_streamed", "CPU per GB, batches in and out, streamed", "s")
 
 BATCH_ROWS = 2500

@@ -46,11 +46,7 @@ def _workload(
     lingers_ms: dict[str, tuple[float, ...]],
 ) -> Workload:
     metrics = {
-        percentile: Metric(
-            f"{name.replace('-', '_')}_{percentile}",
-            f"Latency {percentile}, {title}",
-            "ms",
-        )
+        percentile: Metric(f"{name.replace('-', '_')}_{percentile}", f"Latency {percentile}, {title}", "ms")
         for percentile in ("p50", "p99")
     }
     tunings = {system: [{"linger.ms": linger} for linger in lingers] for system, lingers in lingers_ms.items()}

@@ -15,12 +15,7 @@ from benchmarks.systems.base import KAFKA, RAYQUEUE, Settings, System
 from benchmarks.workloads.base import Workload
 from benchmarks.workloads.records import fill
 
-READ_RATE = Metric(
-    "ray_data_read",
-    "Ray Data read of large batches",
-    "records/s",
-    higher_is_better=True,
-)
+READ_RATE = Metric("ray_data_read", "Ray Data read of large batches", "records/s", higher_is_better=True)
 
 RECORDS = 1_500_000
 PARTITIONS = 2  # `read_kafka` runs one task per partition.

@@ -20,12 +20,7 @@ from benchmarks.workloads.base import VALUE_SIZE, Workload, in_both_modes
 from rayqueue.cli.perf.payload import checksum_values
 from rayqueue.cli.perf.throughput import RECORDS_PER_CALL, Transfer, consume_records, produce_records, value_pool
 
-PRODUCE_RATE = Metric(
-    "produce_records",
-    "`produce()` per record, RF 1",
-    "records/s",
-    higher_is_better=True,
-)
+PRODUCE_RATE = Metric("produce_records", "`produce()` per record, RF 1", "records/s", higher_is_better=True)
 HEADERS_RATE = Metric(
     "produce_headers",
     "`produce()` with a key and two headers, RF 1",
@@ -40,12 +35,7 @@ CALLBACK_RATE = Metric(
     higher_is_better=True,
     target_ratio=0.8,
 )
-CONSUME_RATE = Metric(
-    "consume_records",
-    "`consume()` per record",
-    "records/s",
-    higher_is_better=True,
-)
+CONSUME_RATE = Metric("consume_records", "`consume()` per record", "records/s", higher_is_better=True)
 
 PRODUCED_RECORDS = 1_500_000
 CONSUMED_RECORDS = 2_000_000

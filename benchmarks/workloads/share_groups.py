@@ -27,12 +27,7 @@ from rayqueue.cli.perf.payload import checksum_values
 from rayqueue.cli.perf.throughput import produce_records, value_pool
 
 KAFKA_CLIENT_RATE, KAFKA_CLIENT_CPU = client_metrics("share_kafka_client", "Share consumer, 1 KB")
-NATIVE_RATE = Metric(
-    "share_native",
-    "`ShareConsumer`, 1 KB",
-    "records/s",
-    higher_is_better=True,
-)
+NATIVE_RATE = Metric("share_native", "`ShareConsumer`, 1 KB", "records/s", higher_is_better=True)
 
 RECORD_BYTES = 1024
 RECORDS = 200_000

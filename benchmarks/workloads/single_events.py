@@ -154,11 +154,11 @@ class ConsumerMetrics(NamedTuple):
 
 
 def _consumer_metrics(
-    key: str, title: str, is_published: bool = True, untyped_target: float | None = None
+    key: str, title: str, has_targets: bool = True, untyped_target: float | None = None
 ) -> ConsumerMetrics:
     return ConsumerMetrics(
-        _rate_metric(f"{key}_dicts", f"{title}: dicts", 1.0 if is_published else None),
-        _rate_metric(f"{key}_frames", f"{title}: DataFrames", 2.0 if is_published else None),
+        _rate_metric(f"{key}_dicts", f"{title}: dicts", 1.0 if has_targets else None),
+        _rate_metric(f"{key}_frames", f"{title}: DataFrames", 2.0 if has_targets else None),
         _rate_metric(f"{key}_untyped", f"{title}: untyped JSON", untyped_target),
         _rate_metric(f"{key}_dicts_to_msgspec", f"{title}: dicts, to Kafka with msgspec"),
         _rate_metric(f"{key}_untyped_msgspec", f"{title}: untyped, both with msgspec"),
@@ -169,7 +169,7 @@ def _consumer_metrics(
 
 NARROW_METRICS = _consumer_metrics("events_10", "Single events, 10 columns")
 WIDE_METRICS = _consumer_metrics("events_100", "Single events, 100 columns", untyped_target=1.0)
-TRANSACTION_METRICS = _consumer_metrics("events_transactions", "Small transactions, 10 columns", is_published=False)
+TRANSACTION_METRICS = _consumer_metrics("events_transactions", "Small transactions, 10 columns", has_targets=False)
 STAGE_RATE = _rate_metric("events_10_stage", "Single events, 10 columns: an empty stage", 1.0)
 RAY_DATA_RATE = _rate_metric("events_10_ray_data", "Single events, 10 columns: Ray Data", 2.0)
 TIERING_CPU = Metric("events_10_tiering", "Single events, 10 columns: CPU of tiering", "µs/record", target_ratio=4.0)

@@ -27,12 +27,7 @@ from benchmarks.workloads.single_events import Event, History
 from rayqueue.cli.perf.payload import random_table
 
 ROW_LATENCIES = {
-    columns: Metric(
-        f"row_latency_{columns}",
-        f"Latency p50 of a typed row, {columns} columns",
-        "ms",
-        target_ratio=1.3,
-    )
+    columns: Metric(f"row_latency_{columns}", f"Latency p50 of a typed row, {columns} columns", "ms", target_ratio=1.3)
     for columns in (10, 100)
 }
 FRAME_CPU = Metric("frame_cpu", "An awaited DataFrame of ten rows: client CPU", "µs/table", target_ratio=2.5)

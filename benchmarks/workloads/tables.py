@@ -335,13 +335,7 @@ def run_image(session: Session) -> dict[Metric, Figure]:
 
 # The rate, against Kafka
 
-RATE = Metric(
-    "tables_100_rate",
-    "Tables of 100 rows in, RF 1",
-    "rows/s",
-    higher_is_better=True,
-    target_ratio=0.7,
-)
+RATE = Metric("tables_100_rate", "Tables of 100 rows in, RF 1", "rows/s", higher_is_better=True, target_ratio=0.7)
 
 
 @contextlib.contextmanager
