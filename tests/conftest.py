@@ -159,10 +159,11 @@ def pytest_runtest_call() -> None:
 def needs_ray(path: Path) -> bool:
     """Returns whether a test file uses the shared Ray instance, or would disturb a concurrent test that does.
 
-    Such a test could join another Ray instance. It could also take the port that `rayqueue start` prefers, while the
-    file's cluster is stopped and expects to get it back.
+    Such a test could join another Ray instance, or wait for minutes on one with TLS. It could also take the port that
+    `rayqueue start` prefers, while the file's cluster is stopped and expects to get it back.
     """
-    return re.search(r'\b(ray_connection|ray_address|cluster_utils)\b|COMMAND, "start"', path.read_text()) is not None
+    signs = r'\b(ray_connection|ray_address|cluster_utils|RAY_USE_TLS)\b|COMMAND, "start"'
+    return re.search(signs, path.read_text()) is not None
 
 
 def forks(path: Path) -> bool:
