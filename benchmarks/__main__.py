@@ -161,28 +161,17 @@ def report(file: Path, names: Sequence[str], baseline: Path | None) -> None:
     click.echo(format_report(Results.load(file), _metrics(names), Results.load(baseline) if baseline else None))
 
 
-@main.command("plot-growth")
+@main.command()
+@click.argument("kind", type=click.Choice(["growth", "scale-out"]))
 @click.argument("file", type=_RESULTS_FILE)
 @click.argument("image", type=click.Path(dir_okay=False, path_type=Path))
-def plot_growth(file: Path, image: Path) -> None:
-    """Draw the results of the workloads 'growth-*' in FILE to the PNG file IMAGE."""
-    from benchmarks.chart import draw_growth_chart  # Importing Matplotlib is slow.
+def plot(kind: str, file: Path, image: Path) -> None:
+    """Draw the results of the workloads 'growth-*' or 'scale-out-*' in FILE to the PNG file IMAGE."""
+    from benchmarks import chart  # Importing Matplotlib is slow.
 
+    draw = chart.draw_growth_chart if kind == "growth" else chart.draw_scale_out_chart
     try:
-        draw_growth_chart(Results.load(file), image)
-    except ValueError as error:
-        raise click.ClickException(str(error)) from None
-
-
-@main.command("plot-scale-out")
-@click.argument("file", type=_RESULTS_FILE)
-@click.argument("image", type=click.Path(dir_okay=False, path_type=Path))
-def plot_scale_out(file: Path, image: Path) -> None:
-    """Draw the results of `make bench-multihost` in FILE to the PNG file IMAGE."""
-    from benchmarks.chart import draw_scale_out_chart  # Importing Matplotlib is slow.
-
-    try:
-        draw_scale_out_chart(Results.load(file), image)
+        draw(Results.load(file), image)
     except ValueError as error:
         raise click.ClickException(str(error)) from None
 

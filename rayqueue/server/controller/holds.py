@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from msgspec.structs import replace
 
-from rayqueue.common.metadata.records import ActorKey, Record, ReleaseHoldRecord, RetentionHoldRecord
+from rayqueue.common.metadata.records import Record, ReleaseHoldRecord, RetentionHoldRecord
 from rayqueue.common.metadata.state import ClusterState, MetadataImage
 from rayqueue.common.protocol.backlog import AdvanceHoldRequest, ResetHoldRequest
 from rayqueue.common.protocol.controller import ChangeResponse
 from rayqueue.server.controller.result import ControllerResult
-from rayqueue.server.controller.topics import hosting_actors
+from rayqueue.server.controller.topics import hosting_actors, unfenced_actors
 
 
 def reset_hold(image: MetadataImage, request: ResetHoldRequest) -> ControllerResult:
@@ -25,13 +27,11 @@ def reset_hold(image: MetadataImage, request: ResetHoldRequest) -> ControllerRes
     previous = state.holds.get(request.group_id)
     epoch = image.end if previous is None else max(image.end, previous.epoch + 1)
     hold = RetentionHoldRecord(request.group_id, request.name, request.topic_id, request.targets, epoch)
-
-    def unfenced_actors() -> frozenset[ActorKey]:
-        return hosting.intersection(state.replica_actors) - state.fenced_actors
-
     # A leader that has not reached a new coordinator yet has no session. It could report a first offset to the stage,
     # and then delete that record.
-    return ControllerResult([hold], ChangeResponse(-1), unfenced_actors, await_disconnected=True)
+    return ControllerResult(
+        [hold], ChangeResponse(-1), partial(unfenced_actors, state, hosting), await_disconnected=True
+    )
 
 
 def advance_hold(state: ClusterState, request: AdvanceHoldRequest) -> ControllerResult:

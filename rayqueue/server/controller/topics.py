@@ -618,7 +618,7 @@ def alter_schema(state: ClusterState, request: AlterSchemaRequest, context: Cont
     hosting = hosting_actors(state, topic)
     # A replica that becomes a leader later applies the change before its election.
     leaders = _leader_actors(state, topic.topic_id) if needs_leaders else frozenset()
-    waits = {topic.name: lambda: leaders | (hosting.intersection(state.replica_actors) - state.fenced_actors)}
+    waits = {topic.name: lambda: leaders | unfenced_actors(state, hosting)}
     progress = "The schema was changed, but the change is not in effect on every replica yet."
     if needs_leaders:
         progress += " Until it is, new records can get the previous meaning of a name. Do not repeat the change."
@@ -756,6 +756,11 @@ def _await_actors(
     return ControllerResult(
         records, response, awaited_actors, await_disconnected, timeout_ms, on_timeout, expires_when_fenced
     )
+
+
+def unfenced_actors(state: ClusterState, actors: frozenset[ActorKey]) -> frozenset[ActorKey]:
+    """Returns those of some replica actors that are registered and not fenced."""
+    return actors.intersection(state.replica_actors) - state.fenced_actors
 
 
 def hosting_actors(state: ClusterState, topic: Topic) -> frozenset[ActorKey]:
